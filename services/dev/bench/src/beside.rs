@@ -77,6 +77,7 @@ fn pairs(ours: &Measured, other: &Measured, arguments: &Arguments) -> Vec<Pair> 
         Pair::less(format!("{list}, p50"), "ms", percentile(|one| &one.lists.whole, 0.5), "10 times"),
         Pair::less("the same, to the first byte", "ms", percentile(|one| &one.lists.first_byte, 0.5), ""),
         Pair::less("the same, CPU", "ms", each(|one| one.lists.cpu_seconds_each * 1000.0), ""),
+        Pair::less("the same as protobuf, p50", "ms", percentile(|one| &one.lists.protobuf, 0.5), ""),
         Pair::less(format!("{watch}, p50"), "ms", percentile(|one| &one.watched.times, 0.5), ""),
         Pair::less("the same, p99", "ms", percentile(|one| &one.watched.times, 0.99), "4 times"),
         Pair::less(

@@ -72,6 +72,8 @@ pub struct Lists {
     pub bytes: usize,
     pub first_byte: Histogram<u64>,
     pub whole: Histogram<u64>,
+    /// The whole list as Go's typed clients ask for it.
+    pub protobuf: Histogram<u64>,
     pub cpu_seconds_each: f64,
 }
 
@@ -113,7 +115,15 @@ pub async fn lists(on: &Subject, namespace: &str, pods: usize) -> Result<Lists> 
         whole.record(micros(started.elapsed()))?;
     }
     let cpu_seconds_each = (on.cpu_ticks()? - cpu_before) as f64 / 100.0 / f64::from(LISTS);
-    Ok(Lists { bytes, first_byte, whole, cpu_seconds_each })
+    let mut protobuf = Histogram::<u64>::new(3)?;
+    for _ in 0..LISTS {
+        let started = Instant::now();
+        let request = api.request(Method::GET, &path).header("accept", "application/vnd.kubernetes.protobuf");
+        let mut answer = request.send().await?.error_for_status()?;
+        while answer.chunk().await?.is_some() {}
+        protobuf.record(micros(started.elapsed()))?;
+    }
+    Ok(Lists { bytes, first_byte, whole, protobuf, cpu_seconds_each })
 }
 
 pub struct Watched {

@@ -91,6 +91,7 @@ pub async fn list(fleet: &Fleet, count: usize) -> Result<Vec<Row>> {
             millis(found.first_byte.value_at_quantile(0.5)),
             "under 5 ms",
         ),
+        Row::new("the same as protobuf, p50", millis(found.protobuf.value_at_quantile(0.5)), ""),
     ])
 }
 

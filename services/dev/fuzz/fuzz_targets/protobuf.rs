@@ -20,5 +20,7 @@ fuzz_target!(init: dev_fuzz::begin_with(first()), |data: &[u8]| {
     if let Ok(encoded) = protobuf::encode(&gvk, &value) {
         let (_, again) = protobuf::decode(&encoded, None).expect("what was encoded decodes");
         assert_eq!(again, value);
+        let of_text = protobuf::transcode(&gvk, value.to_string().as_bytes()).expect("its text is encoded too");
+        assert_eq!(protobuf::decode(&protobuf::envelope(&gvk, &of_text), None), Ok((gvk, value)));
     }
 });

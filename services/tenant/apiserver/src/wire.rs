@@ -11,12 +11,12 @@ pub fn yaml_of_json(json: &[u8]) -> Result<Vec<u8>, Status> {
 
 /// Compact JSON of a kind as a protobuf body with its envelope.
 pub fn protobuf_of_json(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, Status> {
-    protobuf::encode(gvk, &value(json)?).map_err(|cause| unencodable(&cause))
+    Ok(protobuf::envelope(gvk, &protobuf_item(gvk, json)?))
 }
 
 /// One item of a list, from its compact JSON.
 pub fn protobuf_item(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, Status> {
-    protobuf::encode_bare(gvk, &value(json)?).map_err(|cause| unencodable(&cause))
+    protobuf::transcode(gvk, json).map_err(|cause| unencodable(&cause))
 }
 
 /// A list of such items. `metadata` is the list's.

@@ -11,6 +11,7 @@
 //! Not here: custom resources, which have no protobuf.
 
 mod read;
+mod transcode;
 mod write;
 
 use api_kinds::{FieldInfo, Message, kinds};
@@ -40,6 +41,8 @@ pub enum ProtobufError {
     TooDeep,
     #[error("field {field} can not be encoded")]
     Field { field: String },
+    #[error("the object can not be encoded: {0}")]
+    Unfit(String),
 }
 
 /// The object of kind `gvk` in its envelope. `apiVersion` and `kind` in `object` don't matter.
@@ -49,12 +52,25 @@ pub fn encode(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> {
 
 /// The object without an envelope: an item of a list.
 pub fn encode_bare(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> {
-    let message = kinds().kind_message(gvk).filter(|message| !message.open);
-    let message = message.ok_or_else(|| ProtobufError::NoMessage { kind: gvk.to_string() })?;
+    let message = message_of(gvk)?;
     let object = object.as_object().ok_or_else(|| ProtobufError::Field { field: String::new() })?;
     let mut out = Writer::default();
     write::message(&mut out, message, object, 0)?;
     Ok(out.into_bytes())
+}
+
+/// [`encode_bare`] of an object that is at hand as JSON text in which no key stands twice, without taking it apart.
+pub fn transcode(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, ProtobufError> {
+    let json = std::str::from_utf8(json).map_err(|cause| ProtobufError::Unfit(cause.to_string()))?;
+    let mut out = Writer::with_capacity(json.len());
+    transcode::object(&mut out, message_of(gvk)?, json)
+        .map_err(|cause| ProtobufError::Unfit(cause.to_string()))?;
+    Ok(out.into_bytes())
+}
+
+fn message_of(gvk: &Gvk) -> Result<&'static Message, ProtobufError> {
+    let message = kinds().kind_message(gvk).filter(|message| !message.open);
+    message.ok_or_else(|| ProtobufError::NoMessage { kind: gvk.to_string() })
 }
 
 /// A list of items encoded by [`encode_bare`]; `metadata` is its `ListMeta`.
@@ -149,8 +165,7 @@ pub fn decode(bytes: &[u8], default: Option<&Gvk>) -> Result<(Gvk, Value), Proto
         _ => Gvk::parse(&api_version, &kind)
             .ok_or_else(|| ProtobufError::NoMessage { kind: format!("{api_version}, Kind={kind}") })?,
     };
-    let message = kinds().kind_message(&gvk).filter(|message| !message.open);
-    let message = message.ok_or_else(|| ProtobufError::NoMessage { kind: gvk.to_string() })?;
+    let message = message_of(&gvk)?;
     let mut object = read::message(raw, message, 0)?;
     object.insert("apiVersion".to_owned(), gvk.api_version().into());
     object.insert("kind".to_owned(), gvk.kind.to_string().into());

@@ -6,6 +6,33 @@ fn pod() -> Gvk {
     Gvk::new("", "v1", "Pod")
 }
 
+/// Encodes both ways, which must mean the same, wherever a test here encodes.
+fn encode(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> {
+    let of_tree = super::encode(gvk, object);
+    let of_text = transcode(gvk, object.to_string().as_bytes()).map(|bare| envelope(gvk, &bare));
+    let meaning = |encoded: &Result<Vec<u8>, _>| encoded.as_ref().ok().map(|bytes| decode(bytes, None));
+    assert_eq!(meaning(&of_text), meaning(&of_tree), "{gvk}");
+    of_tree
+}
+
+#[test]
+fn text_and_tree_are_encoded_alike() {
+    for (object, fits) in [
+        (json!({"metadata": {"annotations": {"a\"\n": "\u{1}é", "long": "x".repeat(20_000)}}}), true),
+        (json!({"metadata": null, "unknown": [{"a": 1}], "spec": {"containers": null}}), true),
+        (
+            json!({"spec": {"ephemeralContainers": [{"name": "a", "args": ["1", "2"], "targetContainerName": "c", "tty": true}]}}),
+            true,
+        ),
+        (json!({"spec": {"containers": {}}}), false),
+        (json!({"spec": {"containers": [null]}}), false),
+        (json!({"spec": {"priority": "high"}}), false),
+        (json!([]), false),
+    ] {
+        assert_eq!(encode(&pod(), &object).is_ok(), fits, "{object}");
+    }
+}
+
 #[test]
 fn objects_survive_the_round_trip() {
     for (gvk, object) in [

@@ -17,6 +17,9 @@ const BYTES: u32 = 2;
 pub(super) struct Writer(Vec<u8>);
 
 impl Writer {
+    pub(super) fn with_capacity(bytes: usize) -> Writer {
+        Writer(Vec::with_capacity(bytes))
+    }
     pub(super) fn into_bytes(self) -> Vec<u8> {
         self.0
     }
@@ -40,6 +43,20 @@ impl Writer {
     pub(super) fn bytes_head(&mut self, number: u32, length: usize) {
         self.tag(number, BYTES);
         self.varint(length as u64);
+    }
+    /// What `write` writes, as a message within this one. Its length is put before it once that is known.
+    pub(super) fn nested<E>(
+        &mut self,
+        number: u32,
+        write: impl FnOnce(&mut Writer) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.tag(number, BYTES);
+        let start = self.0.len();
+        write(self)?;
+        let length = self.0.len() - start;
+        self.varint(length as u64);
+        self.0[start..].rotate_left(length);
+        Ok(())
     }
     /// Negative numbers take ten bytes, as int32 and int64 do in protobuf.
     fn integer(&mut self, number: u32, value: i64) {
@@ -109,7 +126,7 @@ pub(super) fn message(
     Ok(())
 }
 
-fn element(
+pub(super) fn element(
     out: &mut Writer,
     field: &FieldInfo,
     number: u32,
