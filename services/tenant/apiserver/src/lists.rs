@@ -20,7 +20,7 @@ use http::HeaderValue;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, VARY};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use tenant_registry::{List, Resource};
+use tenant_registry::{List, Resource, Scan};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::body::{BodyError, Response, stream, while_read};
@@ -48,8 +48,28 @@ static ROOM: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new
 
 /// A list, or one page of it, in the form the client chose.
 pub async fn answer(form: &Form, resource: &Resource, list: List) -> Result<Response, Status> {
+    answer_scan(form, resource, list, Scan::default()).await
+}
+
+/// [`answer`] of a list whose items go on in `rest`. JSON does not wait for those.
+pub async fn answer_scan(
+    form: &Form,
+    resource: &Resource,
+    list: List,
+    mut rest: Scan,
+) -> Result<Response, Status> {
     let shape = form.chosen.shape;
-    let items = Items { metadata: metadata(&list), resource: resource.clone(), shape, list };
+    let mut items = Items { metadata: metadata(&list), resource: resource.clone(), shape, list };
+    if form.chosen.media == Media::Json && !form.chosen.pretty && shape != Shape::Table {
+        while items.stored_bytes() <= WHOLE_BYTES {
+            match rest.next() {
+                Some(more) => items.list.items.extend(more?),
+                None => return encode::finish(form, 200, items.json(), &items.gvk()),
+            }
+        }
+        return Ok(piecewise(form, Media::Json, json_pieces(items, rest)));
+    }
+    rest.append_to(&mut items.list)?;
     let stored = items.stored_bytes();
     match form.chosen.media {
         _ if shape == Shape::Table => {
@@ -75,9 +95,6 @@ pub async fn answer(form: &Form, resource: &Resource, list: List) -> Result<Resp
                 Ok(piecewise(form, Media::Protobuf, protobuf_pieces(head, items)))
             }
         },
-        Media::Json if !form.chosen.pretty && stored > WHOLE_BYTES => {
-            Ok(piecewise(form, Media::Json, json_pieces(items)))
-        }
         // Taken apart to be written again, it is several times its size.
         _ => {
             let room = if stored > WHOLE_BYTES { room_or_later(stored * 4)? } else { None };
@@ -241,8 +258,9 @@ impl Items {
 type Piece = Result<Bytes, BodyError>;
 
 /// The same bytes as [`Items::json`] and the line's end that follows them.
-fn json_pieces(items: Items) -> impl Iterator<Item = Piece> + Send + 'static {
-    let mut next = 0;
+fn json_pieces(mut items: Items, mut rest: Scan) -> impl Iterator<Item = Piece> + Send + 'static {
+    let mut at_hand = std::mem::take(&mut items.list.items).into_iter();
+    let mut first = true;
     let mut head = items.json_head();
     // The end of an object that is sent from where it is stored, behind what comes before it.
     let mut lent: Option<Bytes> = None;
@@ -256,25 +274,33 @@ fn json_pieces(items: Items) -> impl Iterator<Item = Piece> + Send + 'static {
         }
         let mut out = std::mem::take(&mut head);
         out.reserve(PIECE_BYTES + LENT_BYTES);
-        while let Some(item) = items.list.items.get(next) {
-            if out.len() >= PIECE_BYTES {
-                return Some(Ok(out.into()));
-            }
-            if next > 0 {
+        while out.len() < PIECE_BYTES && lent.is_none() && !ended {
+            let Some(item) = at_hand.next() else {
+                match rest.next() {
+                    Some(Ok(more)) => at_hand = more.into_iter(),
+                    // Too late for a status; a body that ends early is not taken for a list.
+                    Some(Err(status)) => {
+                        ended = true;
+                        return Some(Err(BodyError::other(status.message)));
+                    }
+                    None => {
+                        ended = true;
+                        out.extend_from_slice(b"]}\n");
+                    }
+                }
+                continue;
+            };
+            if !std::mem::take(&mut first) {
                 out.push(b',');
             }
-            next += 1;
             match items.shape {
-                Shape::PartialMetadata => partial_metadata(item, &mut out),
+                Shape::PartialMetadata => partial_metadata(&item, &mut out),
                 _ if item.body().len() >= LENT_BYTES => {
-                    lent = Some(item.split_json(items.item_gvk(), &mut out));
-                    return Some(Ok(out.into()));
+                    lent = Some(item.split_json(items.item_gvk(), &mut out))
                 }
                 _ => item.write_json(items.item_gvk(), &mut out),
             }
         }
-        ended = true;
-        out.extend_from_slice(b"]}\n");
         Some(Ok(out.into()))
     })
 }

@@ -77,8 +77,8 @@ pub async fn answer(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<
             let form = call.form_of(resource, true)?;
             let ctx = call.context(&WriteOptions::default());
             let options = options::list(&call.query)?;
-            let list = registry.list(&ctx, gvr, namespace, &options).await?;
-            lists::answer(&form, resource, list).await
+            let (list, rest) = registry.scan(&ctx, gvr, namespace, &options).await?;
+            lists::answer_scan(&form, resource, list, rest).await
         }
         "watch" => {
             let ctx = call.context(&WriteOptions::default());

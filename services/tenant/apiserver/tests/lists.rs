@@ -119,3 +119,25 @@ async fn unread_answers_take_bounded_room() {
     }
     panic!("the room does not come back");
 }
+
+/// Objects are looked up while the answer is read, and are those of its revision all the same.
+#[tokio::test]
+async fn a_list_that_is_read_late_is_of_one_moment() {
+    let cluster = cluster().await;
+    let create = async |name: String| {
+        let body = json!({"metadata": {"name": name}, "data": {"x": "QUJD"}});
+        assert_eq!(cluster.admin_send("POST", SECRETS, body).await.code, 201);
+    };
+    let wanted: Vec<(String, usize)> = (0..1024).map(|number| (format!("s{number:04}"), 4)).collect();
+    for (name, _) in &wanted {
+        create(name.clone()).await;
+    }
+    let protobuf = list(&cluster, &[("accept", PROTOBUF)]).await;
+    assert_eq!(names_and_values(&decoded(&protobuf.body, "SecretList", "")), wanted);
+
+    let unread = cluster.open(Some(&cluster.admin()), "GET", SECRETS, &[], "").await;
+    create("s9999".to_owned()).await;
+    assert_eq!(cluster.admin_send("DELETE", &format!("{SECRETS}/s1000"), json!({})).await.code, 200);
+    let body = unread.into_body().collect().await.unwrap().to_bytes();
+    assert_eq!(names_and_values(&serde_json::from_slice(&body).unwrap()), wanted);
+}

@@ -23,6 +23,9 @@ use token::Token;
 /// waits as long.
 const FRESHNESS_WAIT: Duration = Duration::from_secs(3);
 
+/// Objects of a [`Scan`] that are looked up at once: enough that finding the place again costs nothing beside them.
+const SCAN_OBJECTS: u64 = 256;
+
 impl Registry {
     pub async fn get(
         &self,
@@ -54,6 +57,20 @@ impl Registry {
         namespace: Option<&str>,
         options: &ListOptions,
     ) -> Result<List, Status> {
+        let (mut list, rest) = self.scan(ctx, of, namespace, options).await?;
+        rest.append_to(&mut list)?;
+        Ok(list)
+    }
+
+    /// [`Registry::list`] for whoever can begin before all objects were looked up: the list with its first items,
+    /// and the others, which are of the same revision whenever they are taken.
+    pub async fn scan(
+        &self,
+        ctx: &Context,
+        of: &Gvr,
+        namespace: Option<&str>,
+        options: &ListOptions,
+    ) -> Result<(List, Scan), Status> {
         let resource = &self.resource(of)?;
         check_list_options(options)?;
         let selection = Selection::new(resource, namespace, &options.labels, &options.fields)?;
@@ -82,13 +99,27 @@ impl Registry {
         };
         // Upstream's watch cache knows no pages; clients that ask for "0" expect everything at once.
         let limit = if asked == Some(0) { 0 } else { options.limit };
-        let mut list = page(resource, &selection, &snapshot, after.as_deref(), limit, begun_ms)?;
-        if let Some(custom) = resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_loop()) {
+        let by_webhook = resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_loop());
+        let revision = snapshot.revision.0;
+        if limit == 0 && by_webhook.is_none() {
+            let mut rest = Scan(Some(Cursor { selection, snapshot, after: after.map(Arc::from) }));
+            let items = rest.next().transpose()?.unwrap_or_default();
+            return Ok((List { revision, items, ..List::default() }, rest));
+        }
+        let Page { items, more_after } = page(&selection, &snapshot, after.as_deref(), limit)?;
+        let mut list = List { revision, items, ..List::default() };
+        if let Some(last) = more_after {
+            let start = last.strip_prefix(&*selection.prefix).unwrap_or_default();
+            list.continue_token = Some(Token::new(revision, start, begun_ms).encode());
+            let remaining = || snapshot.range(&selection.prefix, Some(&last)).count() as u64;
+            list.remaining = selection.is_everything().then(remaining);
+        }
+        if let Some(custom) = by_webhook {
             // The webhook gets all of them in one call, and only then shows what selectors look at.
             self.serve_all(custom, &mut list.items).await?;
             list.items.retain(|item| selection.selects(item));
         }
-        Ok(list)
+        Ok((list, Scan::default()))
     }
 
     async fn snapshot_for(
@@ -174,28 +205,62 @@ impl Registry {
 
 const CONTINUE_TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-fn page(
-    resource: &Resource,
-    selection: &Selection,
-    snapshot: &Snapshot,
-    after: Option<&str>,
-    limit: u64,
-    begun_ms: i64,
-) -> Result<List, Status> {
-    let mut list = List { revision: snapshot.revision.0, ..List::default() };
+/// The items of a list that have not been looked up yet, some at a time. By default there are none.
+#[derive(Default)]
+pub struct Scan(Option<Cursor>);
+
+struct Cursor {
+    selection: Selection,
+    snapshot: Snapshot,
+    after: Option<Arc<str>>,
+}
+
+impl Scan {
+    /// Makes `list` whole. 500 for an object that cannot be read.
+    pub fn append_to(self, list: &mut List) -> Result<(), Status> {
+        for items in self {
+            list.items.extend(items?);
+        }
+        Ok(())
+    }
+}
+
+impl Iterator for Scan {
+    type Item = Result<Vec<Arc<Object>>, Status>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let cursor = self.0.take()?;
+        let found = page(&cursor.selection, &cursor.snapshot, cursor.after.as_deref(), SCAN_OBJECTS);
+        Some(found.map(|Page { items, more_after }| {
+            self.0 = more_after.map(|last| Cursor { after: Some(last), ..cursor });
+            items
+        }))
+    }
+}
+
+#[derive(Default)]
+struct Page {
+    items: Vec<Arc<Object>>,
+    /// The last item's key, if another selected object follows it.
+    more_after: Option<Arc<str>>,
+}
+
+/// Up to `limit` selected objects; all of them for 0.
+fn page(selection: &Selection, snapshot: &Snapshot, after: Option<&str>, limit: u64) -> Result<Page, Status> {
+    let resource = &selection.resource;
+    let mut page = Page::default();
     // One name pins the answer down: no walk over the collection.
     if let Some(name) = selection.single_key(resource) {
         if let Some(entry) = snapshot.entries.get(&*name) {
             let found = shown(resource, entry)?;
             if selection.may_select(&found) {
-                list.items.push(convert::served_object(resource, &found)?);
+                page.items.push(convert::served_object(resource, &found)?);
             }
         }
-        return Ok(list);
+        return Ok(page);
     }
-    let mut last: Option<&str> = None;
-    let mut entries = snapshot.range(&selection.prefix, after);
-    for entry in entries.by_ref() {
+    let mut last = None;
+    for entry in snapshot.range(&selection.prefix, after) {
         if selection.rules_out(entry) {
             continue;
         }
@@ -203,18 +268,14 @@ fn page(
         if !selection.may_select(&found) {
             continue;
         }
-        if limit > 0 && list.items.len() as u64 == limit {
-            let start = last.unwrap_or_default().strip_prefix(&*selection.prefix).unwrap_or_default();
-            list.continue_token = Some(Token::new(snapshot.revision.0, start, begun_ms).encode());
-            if selection.is_everything() {
-                list.remaining = Some(1 + entries.count() as u64);
-            }
+        if limit > 0 && page.items.len() as u64 == limit {
+            page.more_after = last.map(Arc::clone);
             break;
         }
         last = Some(&entry.key.name);
-        list.items.push(convert::served_object(resource, &found)?);
+        page.items.push(convert::served_object(resource, &found)?);
     }
-    Ok(list)
+    Ok(page)
 }
 
 /// What selectors look at: the object as it is stored or, for custom resources, as their version shows it. Those
