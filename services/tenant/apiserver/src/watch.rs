@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use api_machinery::{Gvk, Status};
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::{FutureExt, Stream};
+use futures::Stream;
+use futures::future::BoxFuture;
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use tenant_registry::{Change, Context, Resource, Watch, WatchItem};
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::body::{BodyError, Response, stream, while_read};
 use crate::metrics::WatchEvents;
@@ -65,6 +64,7 @@ pub async fn answer(
         other => other,
     };
     let gvr = &resource.gvr;
+    let (stopping, timeout) = (plane.tasks.stopping(), tokio::time::sleep(lifetime));
     let frames = Frames {
         watch,
         resource: resource.clone(),
@@ -73,8 +73,8 @@ pub async fn answer(
         clock: plane.clock.clone(),
         columns_sent: false,
         bookmarks,
-        deadline: Instant::now() + lifetime,
-        stopping: plane.tasks.stopping(),
+        over: Box::pin(async move { stopping.run_until_cancelled(timeout).await.unwrap_or_default() }),
+        api_version: gvr.api_version().into(),
         events: plane.metrics.watch_events(&gvr.group, &gvr.version, &gvr.resource),
         ended: false,
     };
@@ -105,8 +105,9 @@ struct Frames {
     /// A table names its columns in the first event only.
     columns_sent: bool,
     bookmarks: bool,
-    deadline: Instant,
-    stopping: CancellationToken,
+    /// The watch's time is up, or the plane stops. Made once: a timer for each event costs more than the event.
+    over: BoxFuture<'static, ()>,
+    api_version: Arc<str>,
     events: WatchEvents,
     ended: bool,
 }
@@ -122,7 +123,8 @@ impl Frames {
             let mut chunk: Option<BytesMut> = None;
             while chunk.as_ref().map_or(first.len(), BytesMut::len) < CHUNK_BYTES && !frames.ended {
                 // Only what is there: a client must not wait for the next event to see this one.
-                let Some(Some(more)) = frames.next().now_or_never() else { break };
+                let Some(item) = frames.watch.as_mut().ok().and_then(Watch::next_ready) else { break };
+                let more = frames.frame(&item);
                 chunk.get_or_insert_with(|| BytesMut::from(&first[..])).extend_from_slice(&more);
             }
             Some((Ok(chunk.map_or(first, BytesMut::freeze)), frames))
@@ -143,22 +145,13 @@ impl Frames {
         };
         let item = tokio::select! {
             biased;
-            item = watch.next() => item,
-            () = self.stopping.cancelled() => {
-                self.ended = true;
-                return None;
-            }
-            () = tokio::time::sleep_until(self.deadline) => {
+            () = &mut self.over => {
                 self.ended = true;
                 // The last word lets the client resume from here instead of from its last event.
-                if !self.bookmarks {
-                    return None;
-                }
-                return match watch.bookmark().await {
-                    Ok(item @ WatchItem::Bookmark { .. }) => Some(self.frame(&item)),
-                    _ => None,
-                };
+                let last = watch.bookmark().filter(|_| self.bookmarks)?;
+                return Some(self.frame(&last));
             }
+            item = watch.next() => item,
         };
         match item {
             None => {
@@ -203,7 +196,7 @@ impl Frames {
                     Some(event) => {
                         let key = FrameKey {
                             change: *change,
-                            api_version: self.resource.gvr.api_version(),
+                            api_version: self.api_version.clone(),
                             media: self.chosen.media,
                             shape: self.chosen.shape,
                         };
@@ -219,14 +212,14 @@ impl Frames {
 #[derive(Debug, PartialEq, Eq)]
 struct FrameKey {
     change: Change,
-    api_version: String,
+    api_version: Arc<str>,
     media: Media,
     shape: Shape,
 }
 
 /// Frames of one event, in the event's memo.
 #[derive(Default)]
-struct Kept(Arc<Mutex<Vec<(FrameKey, Bytes)>>>);
+struct Kept(Mutex<Vec<(FrameKey, Bytes)>>);
 
 impl Kept {
     fn get_or_make(&self, key: FrameKey, make: impl FnOnce() -> Bytes) -> Bytes {

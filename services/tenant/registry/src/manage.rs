@@ -124,12 +124,6 @@ pub(crate) fn tracked<T>(
     })
 }
 
-/// Events and Leases: written by machines in one piece, many times a minute. Nobody applies them, and the
-/// record would be longer than the object; what a client did apply stays tracked.
-fn untracked(resource: &Resource, document: &Document) -> bool {
-    matches!(&*resource.collection, "events" | "leases") && document.get("metadata.managedFields").is_none()
-}
-
 /// Records who wrote `new`, over `old` unless it is created. Both are in the version that writes are decided in.
 pub(crate) fn written(
     registry: &Registry,
@@ -140,9 +134,6 @@ pub(crate) fn written(
     old: Option<&Document>,
     now: Timestamp,
 ) {
-    if untracked(resource, old.unwrap_or(new)) {
-        return;
-    }
     tracked(registry, ctx, resource, subresource, now, |tracking| {
         if resource.is_custom() || !convert::changes_body(resource) {
             return track_update(tracking, old, new);

@@ -4,11 +4,13 @@
 //! Selectors turn events: an object that begins to match was ADDED, one that no longer does was DELETED.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Field, Gvr, Object, Status};
 use store_mvcc::{Batch, Event, EventKind, ReadError, Revision};
+use tokio::time::{Instant, Sleep};
 
 use crate::context::{Context, WatchOptions};
 use crate::convert;
@@ -18,7 +20,7 @@ use crate::read::{Selection, invalid_options, parse_revision, shown};
 use crate::registry::Registry;
 use crate::resource::Resource;
 
-/// Quiet watchers that asked for bookmarks get one this often, so that they resume from a fresh revision.
+/// Watchers that asked for bookmarks get one this often, so that they resume from a fresh revision.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -60,10 +62,14 @@ pub struct Watch {
     resource: Resource,
     selection: Selection,
     inner: store_mvcc::Watch,
+    /// Events that the cursor has passed and that are not in `ready` yet. Here and in no future, which may be dropped
+    /// while it waits for a conversion webhook.
+    taken: Vec<Arc<Event>>,
     ready: VecDeque<WatchItem>,
     /// Events up to here are not this watcher's business, though the cursor may pass them.
     after: u64,
-    bookmarks: bool,
+    /// Runs whatever happens in the collection: who is shown nothing of a busy one needs bookmarks most.
+    next_bookmark: Option<Pin<Box<Sleep>>>,
     failed: bool,
     /// Of a custom resource's watch, which ends with its definition.
     definition: Option<Box<Followed>>,
@@ -84,6 +90,7 @@ enum Woken {
     Events(Result<Batch, ReadError>),
     /// Something about definitions is new.
     Definitions,
+    BookmarkDue,
 }
 
 impl Registry {
@@ -152,9 +159,10 @@ impl Registry {
             resource: resource.clone(),
             selection,
             inner,
+            taken: Vec::new(),
             ready,
             after: start,
-            bookmarks: options.allow_bookmarks,
+            next_bookmark: options.allow_bookmarks.then(|| Box::pin(tokio::time::sleep(BOOKMARK_EVERY))),
             failed: false,
             definition,
             converts: !ctx.is_loop(),
@@ -178,23 +186,21 @@ impl Watch {
             if let Some(item) = self.ready.pop_front() {
                 return Some(Ok(item));
             }
+            if !self.taken.is_empty() {
+                if let Err(status) = self.take_in().await {
+                    self.taken.clear();
+                    self.ready.clear();
+                    self.failed = true;
+                    return Some(Err(status));
+                }
+                continue;
+            }
             if self.failed {
                 return None;
             }
-            let woken = if self.bookmarks {
-                // Boxed, so that watches without bookmarks do not carry the timer's room.
-                match Box::pin(tokio::time::timeout(BOOKMARK_EVERY, self.woken())).await {
-                    Ok(woken) => woken,
-                    Err(_) => match Box::pin(self.bookmark()).await {
-                        Ok(item) => return Some(Ok(item)),
-                        Err(status) => return Some(Err(status)),
-                    },
-                }
-            } else {
-                self.woken().await
-            };
-            let batch = match woken {
+            let batch = match self.woken().await {
                 Woken::Events(batch) => batch,
+                Woken::BookmarkDue => return self.bookmark().map(Ok),
                 Woken::Definitions if self.is_defined() => continue,
                 Woken::Definitions => {
                     // What happened to the objects before their definition went is still told.
@@ -202,28 +208,26 @@ impl Watch {
                     self.inner.poll()
                 }
             };
-            let batch = match batch {
-                Ok(batch) => batch,
-                Err(ReadError::Closed) => {
-                    self.failed = true;
-                    return None;
-                }
+            match batch {
+                Ok(batch) => self.taken = batch.events,
+                Err(ReadError::Closed) => self.failed = true,
                 Err(cause) => {
                     self.failed = true;
                     return Some(Err(read_status(&cause)));
                 }
-            };
-            if let Err(status) = self.take_in(batch.events).await {
-                self.failed = true;
-                return Some(Err(status));
             }
         }
     }
 
-    /// What events mean to this watcher, in `ready`.
-    async fn take_in(&mut self, events: Vec<Arc<Event>>) -> Result<(), Status> {
-        let mut seen = Vec::with_capacity(events.len());
-        for event in events {
+    /// What [`Watch::next`] has at hand without looking for more.
+    pub fn next_ready(&mut self) -> Option<WatchItem> {
+        self.ready.pop_front()
+    }
+
+    /// Turns `taken` into what it means to this watcher, in `ready`.
+    async fn take_in(&mut self) -> Result<(), Status> {
+        let mut seen = Vec::with_capacity(self.taken.len());
+        for event in &self.taken {
             if event.revision.0 <= self.after || !self.selection.in_scope(&event.entry.key.name) {
                 continue;
             }
@@ -232,9 +236,10 @@ impl Watch {
                 (Some(previous), EventKind::Put) => Some(shown(&self.resource, previous)?),
                 _ => None,
             };
-            seen.push((event, now, before));
+            seen.push((event.clone(), now, before));
         }
         self.convert(&mut seen).await?;
+        self.taken = Vec::new();
         for (event, now, before) in seen {
             if let Some(item) = self.view(event, now, before)? {
                 self.ready.push_back(item);
@@ -257,7 +262,8 @@ impl Watch {
             objects.push(now.clone());
             objects.extend(before.clone());
         }
-        registry.serve_all(custom, &mut objects).await?;
+        // Boxed: most watches never ask a webhook, and need no room for the call.
+        Box::pin(registry.serve_all(custom, &mut objects)).await?;
         let mut converted = objects.into_iter();
         for (_, now, before) in seen {
             for slot in [Some(now), before.as_mut()].into_iter().flatten() {
@@ -270,17 +276,20 @@ impl Watch {
     }
 
     async fn woken(&mut self) -> Woken {
-        let Some(followed) = &mut self.definition else { return Woken::Events(self.inner.next().await) };
-        let inner = &mut self.inner;
-        // Boxed: built-in resources, of which there are most watches, need no room for a choice.
-        Box::pin(async move {
-            tokio::select! {
-                biased;
-                batch = inner.next() => Woken::Events(batch),
-                _ = followed.changes.next() => Woken::Definitions,
-            }
-        })
-        .await
+        let due = async {
+            let timer = self.next_bookmark.as_mut()?;
+            timer.as_mut().await;
+            timer.as_mut().reset(Instant::now() + BOOKMARK_EVERY);
+            Some(())
+        };
+        // Boxed: built-in resources, of which there are most watches, need no room for it.
+        let redefined = async { Some(Box::pin(self.definition.as_mut()?.changes.next()).await) };
+        tokio::select! {
+            biased;
+            Some(()) = due => Woken::BookmarkDue,
+            batch = self.inner.next() => Woken::Events(batch),
+            Some(_) = redefined => Woken::Definitions,
+        }
     }
 
     /// `false` when the definition is gone or says something else: clients begin anew then, and see objects as
@@ -328,26 +337,20 @@ impl Watch {
         Ok(())
     }
 
-    /// A bookmark at what this watcher has seen; for the last word before a timeout as well.
-    pub async fn bookmark(&mut self) -> Result<WatchItem, Status> {
-        match self.inner.poll() {
-            Ok(batch) => {
-                let revision = batch.revision.0;
-                self.take_in(batch.events).await?;
-                match self.ready.pop_front() {
-                    // What was missed goes first; a bookmark must not overtake it.
-                    Some(item) => Ok(item),
-                    None => Ok(WatchItem::Bookmark {
-                        revision: revision.max(self.after),
-                        initial_events_end: false,
-                    }),
-                }
-            }
-            Err(cause) => {
-                self.failed = true;
-                Err(read_status(&cause))
-            }
+    /// A bookmark at what this watcher has seen; for the last word before a timeout as well. `None` while there are
+    /// events that it would overtake.
+    pub fn bookmark(&mut self) -> Option<WatchItem> {
+        if !self.ready.is_empty() || !self.taken.is_empty() {
+            return None;
         }
+        let mut seen = self.inner.cursor();
+        // An error is found again by whoever goes on.
+        match self.inner.poll() {
+            Ok(batch) if batch.events.is_empty() => seen = batch.revision,
+            Ok(batch) => self.taken = batch.events,
+            Err(_) => {}
+        }
+        Some(WatchItem::Bookmark { revision: seen.0.max(self.after), initial_events_end: false })
     }
 
     pub fn into_stream(self) -> impl futures::Stream<Item = Result<WatchItem, Status>> + Send {

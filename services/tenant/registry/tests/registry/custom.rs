@@ -467,6 +467,7 @@ impl Outbound for Converter {
     ) -> Result<http::Response<bytes::Bytes>, OutboundError> {
         use std::sync::atomic::Ordering;
         self.calls.fetch_add(1, Ordering::Relaxed);
+        tokio::task::yield_now().await;
         assert_eq!((to.base(), request.uri().path()), ("https://convert.example.com".to_owned(), "/now"));
         let review: Value = serde_json::from_slice(request.body()).unwrap();
         let wanted = review["request"]["desiredAPIVersion"].as_str().unwrap();
@@ -574,6 +575,14 @@ async fn a_webhook_converts() {
         }
     }
     assert_eq!(seen, ["ADDED a h1", "ADDED b h1", "DELETED a h1", "ADDED c h1", "DELETED b h1"]);
+
+    // Whoever stops waiting while the webhook is asked finds the event when they come back.
+    cluster.create(WIDGETS, json!({"metadata": {"name": "d"}, "hostPort": "h1:1"})).await.unwrap();
+    assert!(futures::FutureExt::now_or_never(watch.next()).is_none());
+    assert!(watch.bookmark().is_none(), "it would overtake the event");
+    cluster.delete(WIDGETS, "default/c", DeleteOptions::default()).await.unwrap();
+    let next = watch.next().await.unwrap().unwrap();
+    assert!(matches!(&next, WatchItem::Change { object, .. } if &*object.header.name == "d"), "{next:?}");
 
     converter.broken.store(true, Ordering::Relaxed);
     let refused = cluster.get(SECOND, "default/a").await.unwrap_err();

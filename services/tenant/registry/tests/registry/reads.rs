@@ -244,3 +244,33 @@ async fn a_continue_token_ends_with_its_history_even_where_nothing_changed() {
         assert_eq!(seen, answer.map(str::to_owned), "after {pause_ms} ms");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn bookmarks_come_while_others_keep_the_collection_busy() {
+    let cluster = cluster().await;
+    let labels = LabelSelector::parse("app=none").unwrap();
+    let options = WatchOptions { labels, allow_bookmarks: true, ..WatchOptions::default() };
+    let mut watch = cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), None, &options).await.unwrap();
+    assert_eq!(told(watch.next().await), "BOOKMARK true");
+    let others = async {
+        for number in 0..10 {
+            cluster.create("configmaps", json!({"metadata": {"name": format!("c{number}")}})).await.unwrap();
+            tokio::time::sleep(std::time::Duration::from_secs(7)).await;
+        }
+    };
+    let item = tokio::select! {
+        item = watch.next() => item,
+        () = others => panic!("no bookmark in over a minute"),
+    };
+    let newest = cluster.registry.group().space().revision().0;
+    assert!(matches!(item, Some(Ok(WatchItem::Bookmark { revision, .. })) if revision == newest), "{item:?}");
+}
+
+#[tokio::test]
+async fn leases_have_managers_like_everything_else() {
+    let cluster = cluster().await;
+    let lease = json!({"metadata": {"name": "a"}, "spec": {"holderIdentity": "me"}});
+    let made = cluster.create("coordination.k8s.io/v1/leases", lease).await.unwrap();
+    let managed = made.get("metadata.managedFields").expect("a manager");
+    assert_eq!(managed[0]["fieldsV1"], json!({"f:spec": {"f:holderIdentity": {}}}));
+}
