@@ -31,6 +31,9 @@ pub enum LogError {
     /// A frame that was once synced is unreadable: the disk lost acknowledged data.
     #[error("{path} is damaged at offset {offset}: {reason}")]
     Corrupt { path: PathBuf, offset: u64, reason: String },
+    /// Nothing is damaged and nothing was changed: the version that wrote it can read it.
+    #[error("{path} was written by another version of Roadstead, which has to be run on it: {what}")]
+    Format { path: PathBuf, what: String },
     /// One group's entries are incomplete; other groups are not affected.
     #[error("the log of group {group} lacks entry {index}")]
     Hole { group: GroupId, index: u64 },

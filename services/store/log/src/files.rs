@@ -9,6 +9,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustix::fs::FlockOperation;
+
 use crate::LogError;
 
 /// One open file. Positioned reads and writes, since readers and the writer share it.
@@ -42,6 +44,7 @@ pub struct OsFiles {
     handle: fs::File,
     /// Held open for the lock on it; the kernel lets go when the process ends, however it ends.
     _lock: Option<fs::File>,
+    writable: bool,
 }
 
 /// Clusters' private keys are in these files.
@@ -61,12 +64,28 @@ impl OsFiles {
     pub fn open_unlocked(directory: &Path) -> Result<OsFiles, LogError> {
         fs::create_dir_all(directory).map_err(|error| LogError::io("create", directory, error))?;
         let handle = fs::File::open(directory).map_err(|error| LogError::io("open", directory, error))?;
-        Ok(OsFiles { directory: directory.to_owned(), handle, _lock: None })
+        Ok(OsFiles { directory: directory.to_owned(), handle, _lock: None, writable: true })
+    }
+
+    /// An existing directory, whose files are opened for reading only. [`LogError::Locked`] while a process writes
+    /// it; none can begin to until this is dropped.
+    pub fn open_read_only(directory: &Path) -> Result<OsFiles, LogError> {
+        let handle = fs::File::open(directory).map_err(|error| LogError::io("open", directory, error))?;
+        let lock = match fs::File::open(directory.join(LOCK)) {
+            Ok(lock) => Some(take(lock, directory, FlockOperation::NonBlockingLockShared)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(LogError::io("open", directory.join(LOCK), error)),
+        };
+        Ok(OsFiles { directory: directory.to_owned(), handle, _lock: lock, writable: false })
+    }
+
+    fn check_writable(&self) -> io::Result<()> {
+        if self.writable { Ok(()) } else { Err(io::ErrorKind::ReadOnlyFilesystem.into()) }
     }
 
     fn lock(directory: &Path) -> Result<fs::File, LogError> {
         let path = directory.join(LOCK);
-        let mut lock = OpenOptions::new()
+        let lock = OpenOptions::new()
             .mode(PRIVATE)
             .read(true)
             .write(true)
@@ -74,23 +93,26 @@ impl OsFiles {
             .truncate(false)
             .open(&path)
             .map_err(|error| LogError::io("open", &path, error))?;
-        match rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => {
-                let mut holder = String::new();
-                // Only for the message: an unreadable name is no name.
-                let _ = (&lock).take(200).read_to_string(&mut holder);
-                let holder = holder.trim();
-                let holder = if holder.is_empty() { "another process" } else { holder };
-                return Err(LogError::Locked { path: directory.to_owned(), holder: holder.to_owned() });
-            }
-            Err(error) => return Err(LogError::io("lock", &path, error.into())),
-        }
-        let holder = format!("process {}\n", std::process::id());
-        lock.set_len(0)
-            .and_then(|()| lock.write_all(holder.as_bytes()))
-            .map_err(|error| LogError::io("write", &path, error))?;
+        let mut lock = take(lock, directory, FlockOperation::NonBlockingLockExclusive)?;
+        // Only for others' messages, and a cell has to start on a disk without a free byte.
+        let _ = lock.set_len(0).and_then(|()| writeln!(lock, "process {}", std::process::id()));
         Ok(lock)
+    }
+}
+
+/// Takes the lock of `directory`, or says who has it.
+fn take(lock: fs::File, directory: &Path, how: FlockOperation) -> Result<fs::File, LogError> {
+    match rustix::fs::flock(&lock, how) {
+        Ok(()) => Ok(lock),
+        Err(rustix::io::Errno::WOULDBLOCK) => {
+            let mut holder = String::new();
+            // Only for the message: an unreadable name is no name.
+            let _ = (&lock).take(200).read_to_string(&mut holder);
+            let holder = holder.trim();
+            let holder = if holder.is_empty() { "another process" } else { holder };
+            Err(LogError::Locked { path: directory.to_owned(), holder: holder.to_owned() })
+        }
+        Err(error) => Err(LogError::io("lock", directory.join(LOCK), error.into())),
     }
 }
 
@@ -110,6 +132,7 @@ impl Files for OsFiles {
     }
 
     fn create(&self, name: &str, length: u64) -> io::Result<Arc<dyn File>> {
+        self.check_writable()?;
         let path = self.path(name);
         let mut options = OpenOptions::new();
         let file = options.mode(PRIVATE).read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -128,15 +151,17 @@ impl Files for OsFiles {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let file = OpenOptions::new().read(true).write(true).open(self.path(name))?;
+        let file = OpenOptions::new().read(true).write(self.writable).open(self.path(name))?;
         Ok(Arc::new(OsFile(file)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.check_writable()?;
         fs::rename(self.path(from), self.path(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        self.check_writable()?;
         fs::remove_file(self.path(name))
     }
 

@@ -121,6 +121,16 @@ fn checksum(seed: u32, frame: &[u8]) -> u32 {
     hasher.finalize()
 }
 
+/// Why [`read`] refuses a frame that is whole: a later version wrote it.
+pub(crate) const UNKNOWN_KIND: &str = "a frame of unknown kind";
+
+/// The group and size that the frame at the beginning of `bytes` claims, whatever its checksum says.
+pub(crate) fn claim(bytes: &[u8]) -> Option<(GroupId, usize)> {
+    let header = bytes.get(..HEADER).filter(|header| header[8..10] == MAGIC.to_le_bytes())?;
+    let length = u32::from_le_bytes(*header.first_chunk()?);
+    Some((GroupId(*header[24..].first_chunk()?), size_of(length as usize)))
+}
+
 /// The frame at the beginning of `bytes`, or why there is none.
 pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(Header, &[u8]), &'static str> {
     if bytes.len() < HEADER {
@@ -138,7 +148,7 @@ pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(Header, &[u8]), &'static 
     if checksum(seed, &bytes[..HEADER + length]) != u32_at(4) {
         return Err("checksum mismatch");
     }
-    let kind = Kind::from_byte(bytes[10]).ok_or("a frame of unknown kind")?;
+    let kind = Kind::from_byte(bytes[10]).ok_or(UNKNOWN_KIND)?;
     let group = GroupId(bytes[24..40].try_into().expect("sixteen bytes"));
     let header = Header {
         kind,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::LogError;
+use crate::damage::{self, Damage};
 use crate::frame::{self, GroupId};
 use crate::segment::Segment;
 
@@ -108,7 +109,11 @@ pub(crate) struct Index {
 
 impl Index {
     pub(crate) fn group(&self, group: GroupId) -> Result<Option<&Group>, LogError> {
-        match self.groups.get(&group) {
+        let found = self.groups.get(&group);
+        if let Some(note) = found.and_then(|found| found.notes.get(&damage::NOTE)) {
+            return Err(Damage::decode(&note.value).into_error());
+        }
+        match found {
             Some(Group { hole: Some(index), .. }) => Err(LogError::Hole { group, index: *index }),
             found => Ok(found),
         }

@@ -7,18 +7,22 @@
 //!
 //! What is promised: `done` is called after the bytes are on the disk; entries are readable as soon as
 //! `submit` returns; a torn tail is cut off at open, a bad frame before it is an error that names file and
-//! offset; a failed fsync is final ([`LogError::Failed`]); a full disk refuses writes before any fsync
-//! ([`Log::accepting`]) and recovers by itself.
+//! offset, for its group alone where that can be told; a failed fsync is final ([`LogError::Failed`]); a full
+//! disk refuses writes before any fsync ([`Log::accepting`]) and recovers by itself.
 //!
 //! Not here: what entries mean, compression, encryption (bodies arrive finished) and Raft's rules.
 
+mod damage;
 mod error;
 mod files;
 mod frame;
 mod index;
 mod log;
 pub mod memory;
+mod pace;
+mod queue;
 mod recover;
+mod reserve;
 mod segment;
 mod writer;
 
@@ -27,3 +31,4 @@ pub use files::{File, Files, OsFiles};
 pub use frame::GroupId;
 pub use index::{GroupState, Position};
 pub use log::{Change, Log, LogConfig, Record, Stats, Urgency};
+pub use pace::Latency;

@@ -1,18 +1,22 @@
 //! The handle: what groups submit, read and ask.
 
-use std::collections::VecDeque;
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex};
-use tokio::sync::{oneshot, watch};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot, watch};
 
+use crate::damage;
 use crate::files::Files;
 use crate::frame::{self, GroupId, Kind};
 use crate::index::{GroupState, Index, Place, Position, Settled};
-use crate::recover;
+use crate::pace::{self, Latency, Pace};
+use crate::queue::Queue;
+use crate::recover::{self, Tail};
+use crate::reserve::Reserve;
 use crate::segment::Segment;
 use crate::writer::{self, Writer};
 use crate::{Failure, LogError};
@@ -20,8 +24,8 @@ use crate::{Failure, LogError};
 /// Sizes of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct LogConfig {
-    /// Bytes of one segment. Also set aside a second time, as the reserve from which deletes are written
-    /// when the disk is full.
+    /// Bytes of one segment. Set aside twice more for a full disk: as the spare that deletes are written to, and
+    /// as the reserve for checkpoints ([`Log::with_reserve`]).
     pub segment_bytes: u32,
 }
 
@@ -43,7 +47,7 @@ pub struct Record {
 pub enum Change {
     /// Must be the group's next entry ([`GroupState::next_index`]).
     Append(Record),
-    /// Sets a small value (a vote, say) of which only the newest counts.
+    /// Sets a small value (a vote, say) of which only the newest counts. Slot 255 is the log's own.
     Note { slot: u8, value: Bytes },
     /// Entries from this index on are gone.
     TruncateFrom(u64),
@@ -95,21 +99,50 @@ pub(crate) struct Work {
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) index: Index,
-    pub(crate) queue: VecDeque<Work>,
+    pub(crate) queue: Queue,
     /// Whether something in the queue is [`Urgency::Now`].
     pub(crate) urgent: bool,
     pub(crate) closing: bool,
     /// The disk gave no room for a reserve: writes that grow are not welcome.
     pub(crate) short_of_space: bool,
+    /// Bytes left in the active segment and the spare.
+    pub(crate) room_bytes: u64,
     pub(crate) failed: Option<Arc<Failure>>,
     pub(crate) stats: Stats,
 }
 
 pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
-    pub(crate) wake: Condvar,
+    pub(crate) pace: Pace,
     pub(crate) failure: watch::Sender<Option<Arc<Failure>>>,
     pub(crate) config: LogConfig,
+    pub(crate) reserve: Reserve,
+}
+
+impl Shared {
+    /// Reads the log, and says where it ends. Notes of damage that was found are queued.
+    fn recover(
+        files: &Arc<dyn Files>,
+        config: LogConfig,
+        pace: Pace,
+    ) -> Result<(Arc<Shared>, Option<Tail>), LogError> {
+        let recovered = recover::recover(&**files, config)?;
+        let mut state = State { index: recovered.index, ..State::default() };
+        for (group, damage) in recovered.damaged {
+            let note = Change::Note { slot: damage::NOTE, value: damage.encode() };
+            tracing::error!(%group, error = %damage.into_error(), "one group's log is damaged");
+            let drafts = vec![draft(&mut state.index, group, note)];
+            state.queue.push(group, Work { drafts, done: None });
+        }
+        let shared = Shared {
+            state: Mutex::new(state),
+            pace,
+            failure: watch::Sender::new(None),
+            config,
+            reserve: Reserve::find(files, u64::from(config.segment_bytes)),
+        };
+        Ok((Arc::new(shared), recovered.tail))
+    }
 }
 
 /// A handle on the log. Cheap to clone; the last one to go stops the writer.
@@ -127,20 +160,38 @@ struct WriterThread {
 impl Log {
     /// Opens the log in `files`: reads all of it, cuts off a torn tail, refuses damage, starts the writer.
     pub fn open(files: Arc<dyn Files>, config: LogConfig) -> Result<Log, LogError> {
-        let recovered = recover::recover(&*files, config)?;
-        let (failure, _) = watch::channel(None);
-        let state = State { index: recovered.index, ..State::default() };
-        let shared = Arc::new(Shared { state: Mutex::new(state), wake: Condvar::new(), failure, config });
-        let writer = Writer::new(shared.clone(), files, recovered.tail)?;
+        let (shared, tail) = Shared::recover(&files, config, Pace::thread())?;
+        let writer = Writer::new(shared.clone(), files, tail)?;
         let watched = shared.clone();
         let handle = std::thread::Builder::new()
             .name("store-log".into())
             .spawn(move || {
                 let _told = TellOnPanic(watched);
-                writer.run();
+                pace::run_on_this_thread(writer.run());
             })
             .map_err(|error| LogError::io("start the writer of", "the log", error))?;
         let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(Some(handle)) };
+        Ok(Log { shared, thread: Arc::new(thread) })
+    }
+
+    /// As [`Log::open`], for the simulator: the writer is no thread but the future returned, and each sync takes
+    /// `latency` on tokio's clock. [`Log::close`] does not wait for it.
+    pub fn open_paced(
+        files: Arc<dyn Files>,
+        config: LogConfig,
+        latency: Latency,
+    ) -> Result<(Log, impl Future<Output = ()>), LogError> {
+        let (shared, tail) = Shared::recover(&files, config, Pace::Task { wake: Notify::new(), latency })?;
+        let writer = Writer::new(shared.clone(), files, tail)?;
+        let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(None) };
+        Ok((Log { shared, thread: Arc::new(thread) }, writer.run()))
+    }
+
+    /// Reads the log as [`Log::open`] does and changes nothing; what is submitted gets [`LogError::Closed`].
+    pub fn open_read_only(files: &Arc<dyn Files>, config: LogConfig) -> Result<Log, LogError> {
+        let (shared, _) = Shared::recover(files, config, Pace::thread())?;
+        shared.state.lock().closing = true;
+        let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(None) };
         Ok(Log { shared, thread: Arc::new(thread) })
     }
 
@@ -151,7 +202,8 @@ impl Log {
         groups
     }
 
-    /// What there is of a group; `None` when the log has never heard of it.
+    /// What there is of a group; `None` when the log has never heard of it. An error for one that is damaged,
+    /// which takes no change but [`Change::Remove`].
     pub fn state(&self, group: GroupId) -> Result<Option<GroupState>, LogError> {
         Ok(self.shared.state.lock().index.group(group)?.map(|group| group.state()))
     }
@@ -182,10 +234,14 @@ impl Log {
         }
         self.check(&state.index, group, &changes)?;
         let drafts = changes.into_iter().map(|change| draft(&mut state.index, group, change)).collect();
-        state.queue.push_back(Work { drafts, done: Some(Box::new(done)) });
+        // With something urgent in the queue the writer is on its way already.
+        let unheard = !state.urgent;
+        state.queue.push(group, Work { drafts, done: Some(Box::new(done)) });
         state.urgent |= urgency == Urgency::Now;
         drop(state);
-        self.shared.wake.notify_one();
+        if unheard {
+            self.shared.pace.wake();
+        }
         Ok(())
     }
 
@@ -242,6 +298,24 @@ impl Log {
         !self.shared.state.lock().short_of_space
     }
 
+    /// Whether a full disk's last segment is half used up. What other replicas accepted before they knew is taken
+    /// until then; the rest is for deletes, and for the purges that make room.
+    pub fn exhausted(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.short_of_space && state.room_bytes < u64::from(self.shared.config.segment_bytes) / 2
+    }
+
+    /// Runs `work`, which writes what lets the log shrink, with [`Log::reserve_bytes`] more room on the disk.
+    /// Blocks while somebody else does.
+    pub fn with_reserve<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        self.shared.reserve.lend(work)
+    }
+
+    /// Bytes that are set aside for [`Log::with_reserve`].
+    pub fn reserve_bytes(&self) -> u64 {
+        self.shared.reserve.bytes()
+    }
+
     /// Becomes something when the log has failed for good.
     pub fn failure(&self) -> watch::Receiver<Option<Arc<Failure>>> {
         self.shared.failure.subscribe()
@@ -263,7 +337,10 @@ impl Log {
 
     fn check(&self, index: &Index, group: GroupId, changes: &[Change]) -> Result<(), LogError> {
         let limit = self.record_limit();
-        let mut state = index.group(group)?.map(|group| group.state()).unwrap_or_default();
+        let mut state = match changes.first() {
+            Some(Change::Remove) => GroupState::default(),
+            _ => index.group(group)?.map(|group| group.state()).unwrap_or_default(),
+        };
         let mut first = index.groups.get(&group).map_or(0, |group| group.first);
         for change in changes {
             match change {
@@ -412,7 +489,7 @@ impl Drop for TellOnPanic {
 impl WriterThread {
     fn stop(&self) {
         self.shared.state.lock().closing = true;
-        self.shared.wake.notify_one();
+        self.shared.pace.wake();
         let Some(handle) = self.handle.lock().take() else { return };
         // The last handle may be dropped by a callback on the writer's own thread.
         if handle.thread().id() != std::thread::current().id() && handle.join().is_err() {

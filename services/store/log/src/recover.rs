@@ -2,13 +2,15 @@
 //!
 //! Segments are replayed in order into an index. A bad frame in the last segment, with nothing after it
 //! that proves it had been synced, is the torn tail of a batch nobody was told about: the log ends there.
-//! Anywhere else it is damage to acknowledged data, and open says so instead of guessing.
+//! Anywhere else it is damage to acknowledged data, of single groups (`damage`) or of the whole log, and is named
+//! instead of guessed at. Nothing is written here.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::damage::{self, Damage};
 use crate::files::Files;
 use crate::frame::{self, GroupId, Kind};
 use crate::index::{Group, Index, Note, Place, Position, Slot};
@@ -18,6 +20,8 @@ use crate::{LogConfig, LogError};
 pub(crate) struct Recovered {
     pub(crate) index: Index,
     pub(crate) tail: Option<Tail>,
+    /// Groups that lost a frame and have no note of it yet.
+    pub(crate) damaged: Vec<(GroupId, Damage)>,
 }
 
 /// Where writing goes on.
@@ -33,14 +37,8 @@ pub(crate) struct Tail {
 
 pub(crate) fn recover(files: &dyn Files, config: LogConfig) -> Result<Recovered, LogError> {
     let list_error = |error| LogError::io("list", files.path(""), error);
-    let mut numbers = Vec::new();
-    for name in files.list().map_err(list_error)? {
-        if let Some(number) = segment::number_of(&name) {
-            numbers.push(number);
-        } else if segment::is_leftover(&name) {
-            files.remove(&name).map_err(|error| LogError::io("remove", files.path(&name), error))?;
-        }
-    }
+    let names = files.list().map_err(list_error)?;
+    let mut numbers: Vec<u32> = names.iter().filter_map(|name| segment::number_of(name)).collect();
     numbers.sort_unstable();
     for pair in numbers.windows(2) {
         if pair[0] + 1 != pair[1] {
@@ -78,13 +76,16 @@ pub(crate) fn recover(files: &dyn Files, config: LogConfig) -> Result<Recovered,
     if let Some(tail) = &mut tail {
         tail.next_batch = next_batch;
     }
-    Ok(Recovered { index: replay.finish(), tail })
+    let damaged = replay.damaged()?;
+    Ok(Recovered { index: replay.finish(), tail, damaged })
 }
 
 #[derive(Default)]
 struct Replay {
     index: Index,
     groups: HashMap<GroupId, Draft>,
+    /// Groups that a good frame names, removed ones too.
+    named: HashSet<GroupId>,
     /// The batch of the last frame that was taken.
     batch: u64,
     newest_batch: u64,
@@ -96,20 +97,27 @@ struct Draft {
     entries: BTreeMap<u64, Slot>,
     purged: Option<(Position, Slot)>,
     notes: BTreeMap<u8, Note>,
+    damage: Option<Damage>,
 }
 
 impl Replay {
     /// Takes one segment's frames; says where they end and whether by an end mark.
     fn segment(&mut self, segment: &Segment, bytes: &[u8], last: bool) -> Result<(u32, bool), LogError> {
         let mut at = segment::HEADER;
-        let reason = loop {
-            let (header, body) = match frame::read(&bytes[at.min(bytes.len())..], segment.seed) {
+        loop {
+            let read = frame::read(&bytes[at.min(bytes.len())..], segment.seed).and_then(|found| {
+                if found.0.batch < self.batch { Err("a frame older than its predecessor") } else { Ok(found) }
+            });
+            let (header, body) = match read {
                 Ok(found) => found,
-                Err(reason) => break reason,
+                Err(reason) => {
+                    let Some(next) = self.pass(segment, bytes, at, last, reason)? else {
+                        return Ok((at as u32, false));
+                    };
+                    at = next;
+                    continue;
+                }
             };
-            if header.batch < self.batch {
-                break "a frame older than its predecessor";
-            }
             self.batch = header.batch;
             self.newest_batch = self.newest_batch.max(header.batch);
             let size = frame::size_of(body.len());
@@ -123,26 +131,63 @@ impl Replay {
             };
             self.apply(&header, slot, body);
             at += size;
-        };
-        let corrupt = |why: &str| LogError::Corrupt {
-            path: segment.path.clone(),
-            offset: at as u64,
-            reason: format!("{reason}, {why}"),
-        };
-        if !last {
-            return Err(corrupt("and later segments exist"));
+        }
+    }
+
+    /// Judges the bad frame at `at`: where reading goes on behind it, or `None` if the log ends there.
+    fn pass(
+        &mut self,
+        segment: &Segment,
+        bytes: &[u8],
+        at: usize,
+        last: bool,
+        reason: &str,
+    ) -> Result<Option<usize>, LogError> {
+        let path = segment.path.clone();
+        if reason == frame::UNKNOWN_KIND {
+            return Err(LogError::Format { path, what: format!("{reason} at offset {at}") });
         }
         let rest = &bytes[at.min(bytes.len())..];
-        for (_, header) in frame::scan(rest, segment.seed) {
+        let synced = |(_, header): (usize, frame::Header)| {
             self.newest_batch = self.newest_batch.max(header.batch);
-            if header.batch_start as usize > at {
-                return Err(corrupt("and later frames say that it was synced"));
+            header.batch_start as usize > at
+        };
+        if last && !frame::scan(rest, segment.seed).any(synced) {
+            return Ok(None);
+        }
+        let gap = frame::scan(rest, segment.seed).next().map_or(0, |(offset, _)| offset);
+        let Some(owners) = damage::owners(&rest[..gap]) else {
+            let proof = if last { "later frames say that it was synced" } else { "later segments exist" };
+            return Err(LogError::Corrupt {
+                path,
+                offset: at as u64,
+                reason: format!("{reason}, and {proof}"),
+            });
+        };
+        for (offset, group) in owners {
+            let damage = Damage { path: path.clone(), offset: (at + offset) as u64 };
+            self.groups.entry(group).or_default().damage.get_or_insert(damage);
+        }
+        Ok(Some(at + gap))
+    }
+
+    /// Who is newly damaged. A group that only a bad frame names is none: the name itself was hit.
+    fn damaged(&self) -> Result<Vec<(GroupId, Damage)>, LogError> {
+        let mut damaged = Vec::new();
+        for (group, draft) in &self.groups {
+            let Some(damage) = draft.damage.clone() else { continue };
+            if !self.named.contains(group) {
+                return Err(damage.into_error());
+            }
+            if !draft.notes.contains_key(&damage::NOTE) {
+                damaged.push((*group, damage));
             }
         }
-        Ok((at as u32, false))
+        Ok(damaged)
     }
 
     fn apply(&mut self, header: &frame::Header, slot: Slot, body: &[u8]) {
+        self.named.insert(header.group);
         let draft = self.groups.entry(header.group).or_default();
         match header.kind {
             Kind::Entry => {

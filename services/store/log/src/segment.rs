@@ -47,7 +47,8 @@ impl Segment {
             return Err(corrupt("checksum mismatch in the segment header"));
         }
         if u32_at(8) != FORMAT {
-            return Err(corrupt(&format!("format {} is unknown, this build reads {FORMAT}", u32_at(8))));
+            let what = format!("format {} is unknown, this build reads {FORMAT}", u32_at(8));
+            return Err(LogError::Format { path, what });
         }
         if u32_at(12) != number {
             return Err(corrupt(&format!("it is segment {} under the name of another", u32_at(12))));

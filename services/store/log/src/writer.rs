@@ -1,26 +1,30 @@
 //! The one thread that writes.
 //!
-//! It takes all that is queued (up to a limit), writes it in one piece, syncs, tells the index where
+//! It takes a batch of what is queued (`queue`), writes it in one piece, syncs, tells the index where
 //! everything went, and calls those who wait. Between batches it frees old segments and keeps a spare one.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::files::Files;
 use crate::frame::{self, GroupId, Header, Kind};
 use crate::index::{Live, Place, Position, Settled};
 use crate::log::{Done, Draft, Shared, State, Work, read_entry};
+use crate::queue::BATCH_BYTES;
 use crate::recover::Tail;
 use crate::segment::{self, Segment, Spare};
 use crate::{Failure, LogError};
 
-/// Bytes written between two syncs, about. More would make the first in line wait for strangers.
-const BATCH_BYTES: usize = 4 << 20;
+/// From one batch to the next, at least, while several groups write. A quick disk would otherwise sync for nearly
+/// every tenant by itself; this way a cell syncs a thousand times a second however many there are.
+const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// Between two looks for room on a full disk, and between lazy syncs.
 const RETRY: Duration = Duration::from_millis(200);
 const LAZY_SYNC: Duration = Duration::from_secs(1);
@@ -43,6 +47,8 @@ pub(crate) struct Writer {
     /// Frames in the buffer.
     frames: u64,
     lazy_since: Option<Instant>,
+    /// When the last batch was taken.
+    batch_at: Instant,
 }
 
 struct Active {
@@ -59,6 +65,10 @@ impl Writer {
         files: Arc<dyn Files>,
         tail: Option<Tail>,
     ) -> Result<Writer, LogError> {
+        let names = files.list().map_err(|error| LogError::io("list", files.path(""), error))?;
+        for name in names.iter().filter(|name| segment::is_leftover(name)) {
+            files.remove(name).map_err(|error| LogError::io("remove", files.path(name), error))?;
+        }
         let mut writer = Writer {
             shared,
             files,
@@ -71,8 +81,11 @@ impl Writer {
             next_batch: 1,
             buffer: Vec::new(),
             lazy_since: None,
+            batch_at: Instant::now(),
         };
         if let Some(tail) = tail {
+            // A process that was killed leaves its last batch in the page cache, and from now on it counts.
+            tail.segment.file.sync().map_err(|error| LogError::io("sync", &tail.segment.path, error))?;
             writer.next_number = tail.segment.number + 1;
             writer.next_batch = tail.next_batch;
             if !tail.sealed {
@@ -87,10 +100,10 @@ impl Writer {
         Ok(writer)
     }
 
-    pub(crate) fn run(mut self) {
-        while let Some(batch) = self.next_batch() {
+    pub(crate) async fn run(mut self) {
+        while let Some(batch) = self.next_batch().await {
             // Whoever waited has been told, and the log is marked as failed.
-            if self.write_batch(batch).and_then(|()| self.collect()).is_err() {
+            if self.write_batch(batch).await.is_err() || self.collect().await.is_err() {
                 break;
             }
             self.find_spare();
@@ -99,58 +112,78 @@ impl Writer {
         let mut state = self.shared.state.lock();
         state.closing = true;
         let failed = state.failed.clone();
-        let queue = std::mem::take(&mut state.queue);
+        let queue = state.queue.take_all();
         drop(state);
-        for done in queue.into_iter().filter_map(|work| work.done) {
+        for done in queue.into_iter().flatten().filter_map(|work| work.done) {
             done(Err(failed.clone().map_or(LogError::Closed, LogError::Failed)));
         }
     }
 
     /// Waits for work; `None` when the log is closing and everything is written.
-    fn next_batch(&mut self) -> Option<Vec<Work>> {
-        let shared = self.shared.clone();
-        let mut state = shared.state.lock();
+    async fn next_batch(&mut self) -> Option<Vec<Work>> {
         loop {
-            if !state.queue.is_empty() {
-                let since = *self.lazy_since.get_or_insert_with(Instant::now);
-                if state.urgent || state.closing || since.elapsed() >= LAZY_SYNC {
-                    self.lazy_since = None;
-                    return Some(take_batch(&mut state));
-                }
-            } else if state.closing {
-                return None;
-            }
-            let timeout = match self.lazy_since {
-                Some(since) => LAZY_SYNC.saturating_sub(since.elapsed()),
-                None if state.short_of_space => RETRY,
-                None => {
-                    shared.wake.wait(&mut state);
-                    continue;
-                }
+            let timeout = match self.due_batch() {
+                ControlFlow::Break(batch) => return batch,
+                ControlFlow::Continue(timeout) => timeout,
             };
-            if shared.wake.wait_for(&mut state, timeout).timed_out() && state.short_of_space {
-                drop(state);
-                self.find_spare();
-                state = shared.state.lock();
+            if !self.shared.pace.wait(timeout).await && self.shared.state.lock().short_of_space {
+                // An empty one, for the sake of what follows every batch: freeing segments, looking for room.
+                return Some(Vec::new());
             }
         }
     }
 
-    fn write_batch(&mut self, batch: Vec<Work>) -> Result<(), Arc<Failure>> {
+    /// What [`Writer::next_batch`] returns, or how long it may wait before it looks again.
+    fn due_batch(&mut self) -> ControlFlow<Option<Vec<Work>>, Duration> {
+        let mut state = self.shared.state.lock();
+        if state.queue.is_empty() {
+            self.lazy_since = None;
+            if state.closing {
+                return ControlFlow::Break(None);
+            }
+            return ControlFlow::Continue(if state.short_of_space { RETRY } else { Duration::MAX });
+        }
+        let now = Instant::now();
+        let mut due = if state.urgent { now } else { *self.lazy_since.get_or_insert(now) + LAZY_SYNC };
+        if state.queue.expects_more() {
+            due = due.max(self.batch_at + BATCH_INTERVAL);
+        }
+        if now < due && !state.closing {
+            return ControlFlow::Continue(due - now);
+        }
+        (self.batch_at, self.lazy_since) = (now, None);
+        ControlFlow::Break(Some(take_batch(&mut state)))
+    }
+
+    async fn write_batch(&mut self, batch: Vec<Work>) -> Result<(), Arc<Failure>> {
         let mut waiting: Vec<Done> = Vec::with_capacity(batch.len());
         let mut drafts = Vec::with_capacity(batch.len());
         for work in batch {
             drafts.extend(work.drafts);
             waiting.extend(work.done);
         }
-        let outcome = self.write_drafts(drafts);
+        let outcome = self.write_drafts(drafts).await;
         for done in waiting {
             done(outcome.clone().map_err(LogError::Failed));
         }
         outcome
     }
 
-    fn write_drafts(&mut self, drafts: Vec<Draft>) -> Result<(), Arc<Failure>> {
+    /// One after the other; those behind one that fails hear of that failure.
+    async fn write_batches(&mut self, batches: Vec<Vec<Work>>) -> Result<(), Arc<Failure>> {
+        let mut batches = batches.into_iter();
+        while let Some(batch) = batches.next() {
+            if let Err(failure) = self.write_batch(batch).await {
+                for done in batches.flatten().filter_map(|work| work.done) {
+                    done(Err(LogError::Failed(failure.clone())));
+                }
+                return Err(failure);
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_drafts(&mut self, drafts: Vec<Draft>) -> Result<(), Arc<Failure>> {
         let mut written: Written = Vec::with_capacity(drafts.len());
         for draft in drafts {
             let size = frame::size_of(draft.body.len());
@@ -162,16 +195,16 @@ impl Writer {
                 None => 0,
             };
             if size > room {
-                self.seal(&mut written)?;
+                self.seal(&mut written).await?;
             } else if self.buffer.len() >= BATCH_BYTES {
-                self.flush(&mut written)?;
+                self.flush(&mut written).await?;
             }
             let offset = self.push(draft.kind, draft.group, draft.term, draft.index, &draft.body);
             if let Some((what, was)) = draft.record {
                 written.push((draft.group, what, was, offset));
             }
         }
-        self.flush(&mut written)
+        self.flush(&mut written).await
     }
 
     /// Appends a frame to the buffer; returns where in the active segment it will be.
@@ -185,7 +218,7 @@ impl Writer {
     }
 
     /// Writes the buffer, syncs, and settles the records in it.
-    fn flush(&mut self, written: &mut Written) -> Result<(), Arc<Failure>> {
+    async fn flush(&mut self, written: &mut Written) -> Result<(), Arc<Failure>> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -199,11 +232,12 @@ impl Writer {
                 // again; those who wait, wait.
                 Err(error) if is_full(&error) && !self.shared.state.lock().closing => {
                     self.shared.state.lock().short_of_space = true;
-                    std::thread::sleep(RETRY);
+                    self.shared.pace.sleep(RETRY).await;
                 }
                 Err(error) => return Err(failure(error)),
             }
         }
+        self.shared.pace.before_sync().await;
         active.segment.file.sync().map_err(failure)?;
         let mut state = self.shared.state.lock();
         state.stats.syncs += 1;
@@ -222,10 +256,10 @@ impl Writer {
     }
 
     /// Ends the active segment, durably, and goes on in the next.
-    fn seal(&mut self, written: &mut Written) -> Result<(), Arc<Failure>> {
+    async fn seal(&mut self, written: &mut Written) -> Result<(), Arc<Failure>> {
         if self.active.is_some() {
             self.push(Kind::End, GroupId([0; 16]), 0, 0, &[]);
-            self.flush(written)?;
+            self.flush(written).await?;
             self.active = None;
         }
         loop {
@@ -243,7 +277,7 @@ impl Writer {
                 let path = self.files.path(&segment::name(self.next_number));
                 return Err(fail(&self.shared, path, 0, io::ErrorKind::StorageFull.into()));
             }
-            std::thread::sleep(RETRY);
+            self.shared.pace.sleep(RETRY).await;
         }
     }
 
@@ -260,36 +294,44 @@ impl Writer {
         Ok(())
     }
 
-    /// Sets the next segment aside, so that running out of disk is known before it hurts.
+    /// Sets the reserve and the next segment aside, so that running out of disk is known before it hurts.
     fn find_spare(&mut self) {
+        let found = self.set_aside();
+        let size = u64::from(self.shared.config.segment_bytes);
+        let left = self.active.as_ref().map_or(0, |active| size.saturating_sub(active.offset.into()));
+        let mut state = self.shared.state.lock();
+        state.room_bytes = left + if self.spare.is_some() { size } else { 0 };
+        match (std::mem::replace(&mut state.short_of_space, found.is_err()), found) {
+            (false, Err(error)) => {
+                tracing::warn!(%error, "no room for another log segment, refusing writes that grow")
+            }
+            (true, Ok(())) => tracing::info!("there is room for the log again"),
+            (false, Ok(())) | (true, Err(_)) => {}
+        }
+    }
+
+    fn set_aside(&mut self) -> io::Result<()> {
+        let reserve = &self.shared.reserve;
+        let allocating = reserve.try_allocate().ok_or(io::ErrorKind::StorageFull)?;
+        // The reserve comes before the spare, and a segment to write to before both.
+        if reserve.bytes() == 0 && self.active.is_some() {
+            reserve.refill(&allocating);
+        }
         if self.spare.is_none() {
             let size = u64::from(self.shared.config.segment_bytes);
             let salt = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), self.next_number);
             let recycle = std::mem::take(&mut self.free);
-            match Spare::prepare(&*self.files, self.next_number, salt, size, recycle) {
-                Ok(spare) => self.spare = Some(spare),
-                Err(error) => {
-                    let mut state = self.shared.state.lock();
-                    if !state.short_of_space {
-                        tracing::warn!(%error, "no room for another log segment, refusing writes that grow");
-                        state.short_of_space = true;
-                    }
-                    return;
-                }
-            }
+            self.spare = Some(Spare::prepare(&*self.files, self.next_number, salt, size, recycle)?);
+            reserve.refill(&allocating);
         }
-        let mut state = self.shared.state.lock();
-        if state.short_of_space {
-            tracing::info!("there is room for the log again");
-            state.short_of_space = false;
-        }
+        if reserve.bytes() == 0 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     /// Frees oldest segments while the log is much bigger than what is of use in it; on a full disk, while it is
     /// bigger at all.
-    fn collect(&mut self) -> Result<(), Arc<Failure>> {
+    async fn collect(&mut self) -> Result<(), Arc<Failure>> {
         loop {
-            let (oldest, drafts, batch) = {
+            let (oldest, drafts, batches) = {
                 let mut state = self.shared.state.lock();
                 let Some(oldest) = self.worth_freeing(&state).filter(|_| self.collecting) else {
                     return Ok(());
@@ -297,8 +339,8 @@ impl Writer {
                 let live = state.index.live_in(oldest.number);
                 // What is queued goes first: a purge in it made records useless, and must be on the disk
                 // before the file that holds them goes.
-                let batch = take_all(&mut state);
-                (oldest, live, batch)
+                state.urgent = false;
+                (oldest, live, state.queue.take_all())
             };
             let mut copies = Vec::with_capacity(drafts.len());
             for live in drafts {
@@ -310,7 +352,7 @@ impl Writer {
                     }
                 }
             }
-            self.write_batch(batch)?;
+            self.write_batches(batches).await?;
             let still_fits = {
                 let state = self.shared.state.lock();
                 !state.short_of_space || self.worth_freeing(&state).is_some()
@@ -320,7 +362,7 @@ impl Writer {
                 return Ok(());
             }
             let copied: usize = copies.iter().map(|draft| frame::size_of(draft.body.len())).sum();
-            self.write_drafts(copies)?;
+            self.write_drafts(copies).await?;
             let mut state = self.shared.state.lock();
             state.stats.copied_bytes += copied as u64;
             state.index.segments.remove(&oldest.number);
@@ -367,7 +409,8 @@ impl Writer {
     }
 
     fn release(&mut self, number: u32) {
-        let released = if self.free {
+        let reserve_needs_it = self.spare.is_some() && self.shared.reserve.bytes() == 0;
+        let released = if self.free || reserve_needs_it {
             self.files.remove(&segment::name(number)).and_then(|()| self.files.sync_directory())
         } else {
             segment::put_aside(&*self.files, number).map(|()| self.free = true)
@@ -397,22 +440,10 @@ pub(crate) fn fail(shared: &Shared, path: PathBuf, offset: u32, source: io::Erro
 }
 
 fn take_batch(state: &mut State) -> Vec<Work> {
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    while bytes < BATCH_BYTES
-        && let Some(work) = state.queue.pop_front()
-    {
-        bytes += work.drafts.iter().map(|draft| frame::size_of(draft.body.len())).sum::<usize>();
-        batch.push(work);
-    }
+    let batch = state.queue.take_batch();
     // What stays behind may be urgent; treating it so costs one sync at most.
     state.urgent = !state.queue.is_empty();
     batch
-}
-
-fn take_all(state: &mut State) -> Vec<Work> {
-    state.urgent = false;
-    state.queue.drain(..).collect()
 }
 
 fn is_full(error: &io::Error) -> bool {

@@ -162,7 +162,7 @@ fn damage_before_the_tail_is_an_error_that_names_the_place() {
     for (file, offset) in cases {
         let damaged = files.crash(Crash::Kept);
         damaged.corrupt(&names[file], |bytes| bytes[offset] ^= 4);
-        let opened = Log::open(Arc::new(damaged), CONFIG);
+        let opened = Log::open(Arc::new(damaged), CONFIG).and_then(|log| log.state(group(1)));
         match opened {
             Err(LogError::Corrupt { path, .. }) => assert!(path.ends_with(&names[file]), "{path:?}"),
             other => panic!("byte {offset} of {}: {:?}", names[file], other.err()),
@@ -171,6 +171,115 @@ fn damage_before_the_tail_is_an_error_that_names_the_place() {
     let missing = files.crash(Crash::Kept);
     missing.remove(&names[1]).expect("removed");
     assert!(matches!(Log::open(Arc::new(missing), CONFIG), Err(LogError::Corrupt { .. })));
+}
+
+const FIRST: &str = "0000000001.segment";
+
+/// A closed log of frames of 64 bytes behind a header of as many, of groups 1, 2, 1, 2, 2.
+fn two_groups() -> MemoryFiles {
+    let files = MemoryFiles::new();
+    let log = open(&files);
+    for (number, index) in [(1, 0), (2, 0), (1, 1), (2, 1), (2, 2)] {
+        commit(&log, group(number), vec![entry(1, index, b"8 bytes.")]).expect("durable");
+    }
+    log.close();
+    files
+}
+
+/// The frame is its group's last, so nothing but the frame itself says that there was one.
+#[test]
+fn a_flipped_bit_is_its_groups_alone_unless_it_hides_whose_it_is() {
+    let files = two_groups();
+    for bit in 0..64 * 8 {
+        let damaged = files.crash(Crash::Kept);
+        damaged.corrupt(FIRST, |bytes| bytes[192 + bit / 8] ^= 1 << (bit % 8));
+        let length_magic_or_group = matches!(bit / 8, 0..4 | 8..10 | 24..40);
+        let opened = Log::open(Arc::new(damaged), CONFIG);
+        assert_eq!(opened.is_err(), length_magic_or_group, "bit {bit}");
+        let state = opened.and_then(|log| {
+            assert_eq!(log.read(group(2), 0..9).expect("the neighbour is whole").len(), 3);
+            log.state(group(1))
+        });
+        assert!(matches!(state, Err(LogError::Corrupt { offset: 192, .. })), "bit {bit}: {state:?}");
+    }
+}
+
+#[test]
+fn a_group_stays_damaged_until_it_is_removed() {
+    for outlives_the_segment in [false, true] {
+        let files = two_groups();
+        files.corrupt(FIRST, |bytes| bytes[250] ^= 1);
+        let log = open(&files);
+        for index in 3..if outlives_the_segment { 100 } else { 4 } {
+            let purge = Change::PurgeTo(Position { term: 1, index });
+            commit(&log, group(2), vec![entry(1, index, &[0; 1000]), purge]).expect("durable");
+        }
+        log.close();
+        assert_eq!(files.content(FIRST).is_none(), outlives_the_segment);
+        let log = open(&files);
+        let refused = commit(&log, group(1), vec![entry(1, 1, b"other")]);
+        assert!(matches!(refused, Err(LogError::Corrupt { offset: 192, .. })), "{refused:?}");
+        commit(&log, group(1), vec![Change::Remove, entry(2, 0, b"anew")]).expect("durable");
+        log.close();
+        assert_eq!(show(&open(&files), group(1)), "|2.0=anew|");
+    }
+}
+
+#[test]
+fn what_a_later_version_wrote_is_refused_and_left_alone() {
+    let later_segment = |bytes: &mut Vec<u8>| {
+        bytes[8] = 2;
+        let sum = crc32fast::hash(&bytes[..28]);
+        bytes[28..32].copy_from_slice(&sum.to_le_bytes());
+    };
+    // The very last frame, which must not pass for a torn one.
+    let later_frame = |bytes: &mut Vec<u8>| {
+        bytes[330] = 99;
+        let sum = crc32fast::hash(&[16..24, 12..16, 320..324, 328..384].map(|range| &bytes[range]).concat());
+        bytes[324..328].copy_from_slice(&sum.to_le_bytes());
+    };
+    for change in [later_segment, later_frame] {
+        let files = two_groups();
+        files.corrupt(FIRST, change);
+        let before = (files.list().expect("a list"), files.content(FIRST));
+        let refused = Log::open(Arc::new(files.clone()), CONFIG).map(drop);
+        assert!(matches!(refused, Err(LogError::Format { .. })), "{refused:?}");
+        assert_eq!((files.list().expect("a list"), files.content(FIRST)), before);
+    }
+}
+
+#[test]
+fn a_thousand_writes_cost_one_sync_however_many_groups_they_are_of() {
+    for groups in [1, 10, 1000] {
+        let log =
+            Log::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 1 << 20 }).expect("open");
+        // They come while the writer is busy with the batch before.
+        let gate = Arc::new(std::sync::Barrier::new(2));
+        let writers = gate.clone();
+        let busy = move |_| {
+            writers.wait();
+            writers.wait();
+        };
+        log.submit(group(1), vec![entry(1, 0, b"first")], Urgency::Now, busy).expect("queued");
+        gate.wait();
+        for number in 0..1000u64 {
+            let id = GroupId(u128::from(number % groups).to_le_bytes());
+            log.submit(id, vec![entry(1, number / groups, &[0; 256])], Urgency::Now, drop).expect("queued");
+        }
+        gate.wait();
+        log.close();
+        assert_eq!((log.stats().frames, log.stats().syncs), (1001, 2), "{groups} groups");
+    }
+}
+
+#[test]
+fn groups_that_take_turns_sync_a_thousand_times_a_second_at_most() {
+    let log = Log::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 16 << 10 }).expect("open");
+    let started = std::time::Instant::now();
+    for number in 0..200 {
+        commit(&log, group(number), vec![entry(1, 0, b"x")]).expect("durable");
+    }
+    assert!(u128::from(log.stats().syncs) <= started.elapsed().as_millis() + 1, "{:?}", log.stats());
 }
 
 #[test]

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 
 use crate::intern;
+use crate::packed::Packable;
 use crate::ring::Ring;
 use crate::space::{Collection, State, entry_cost};
 use crate::types::{Command, Entry, Event, EventKind, Expect, Key, Op, Revision, Term, Value};
@@ -144,7 +145,7 @@ pub struct Image {
 #[derive(Debug)]
 struct CollectionImage {
     name: Arc<str>,
-    entries: OrdMap<Arc<str>, Arc<Entry>>,
+    entries: Packable,
     events: Vec<Arc<Event>>,
     complete_after: Revision,
 }
@@ -158,7 +159,7 @@ impl Space {
                 .iter()
                 .map(|(name, collection)| CollectionImage {
                     name: name.clone(),
-                    entries: collection.entries.clone(),
+                    entries: collection.entries.share(),
                     events: collection.ring.iter().cloned().collect(),
                     complete_after: collection.ring.complete_after,
                 })
@@ -190,6 +191,30 @@ impl Space {
 /// How much of an encoded image is in memory at once, about.
 const PIECE_BYTES: usize = 256 << 10;
 
+/// An encoded image with its entries left out, for whoever has most of them written down already.
+///
+/// With [`Entry::encode`] of each put in at its offset, it is [`Image::encode`]. An entry never changes and its
+/// revision is its own alone, so what was written of it once is good for every later image.
+#[derive(Debug)]
+pub struct Outline {
+    pub bytes: Vec<u8>,
+    /// Offsets into `bytes`, ascending, and what belongs there.
+    pub entries: Vec<(usize, Arc<Entry>)>,
+}
+
+impl Entry {
+    /// Appends the entry as images hold it.
+    pub fn encode(&self, to: &mut Writer) {
+        to.bytes(self.key.name.as_bytes());
+        to.number(self.modified.0);
+        to.number(self.created.0);
+        to.optional_signed(self.expires_at_ms);
+        to.byte(u8::from(self.shared));
+        to.bytes(&self.value.stamp);
+        to.bytes(&self.value.body);
+    }
+}
+
 impl Image {
     /// The bytes that go into a checkpoint.
     pub fn encode(&self) -> Vec<u8> {
@@ -206,20 +231,56 @@ impl Image {
     /// Hands [`Image::encode`] to `take` piece by piece: a large key space must not be in memory twice.
     pub fn write<E>(&self, mut take: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         let mut to = Writer::with_capacity(4096);
+        self.walk(&mut to, &mut |to, entry| {
+            entry.encode(to);
+            to.hand_over(PIECE_BYTES, &mut take)
+        })?;
+        to.hand_over(0, &mut take)
+    }
+
+    /// The image without the bytes of its entries.
+    pub fn outline(&self) -> Outline {
+        let (mut to, mut entries) = (Writer::default(), Vec::new());
+        let Ok(()) = self.walk(&mut to, &mut |to, entry| {
+            entries.push((to.offset(), entry.clone()));
+            Ok::<(), Infallible>(())
+        });
+        Outline { bytes: to.finish(), entries }
+    }
+
+    /// Leaves out the events, and with them what was deleted or replaced. Watches cannot resume from before it.
+    pub fn forget_history(&mut self) {
+        for collection in &mut self.collections {
+            if let Some(newest) = std::mem::take(&mut collection.events).last() {
+                collection.complete_after = newest.revision;
+            }
+        }
+    }
+
+    /// Encodes all but the entries, which are left to `place`.
+    fn walk<E>(
+        &self,
+        to: &mut Writer,
+        place: &mut impl FnMut(&mut Writer, &Arc<Entry>) -> Result<(), E>,
+    ) -> Result<(), E> {
         to.byte(IMAGE_FORMAT);
         to.number(self.revision.0);
         to.number(self.term.0);
         to.number(self.history_starts.0);
         to.number(self.collections.len() as u64);
         for collection in &self.collections {
-            collection.write(&mut to, &mut take)?;
+            collection.write(to, place)?;
         }
-        to.hand_over(0, &mut take)
+        Ok(())
     }
 }
 
 impl CollectionImage {
-    fn write<E>(&self, to: &mut Writer, take: &mut impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+    fn write<E>(
+        &self,
+        to: &mut Writer,
+        place: &mut impl FnMut(&mut Writer, &Arc<Entry>) -> Result<(), E>,
+    ) -> Result<(), E> {
         to.bytes(self.name.as_bytes());
         to.number(self.complete_after.0);
         // An entry's revision is its own alone, so it names the entry within the collection.
@@ -234,14 +295,7 @@ impl CollectionImage {
         }
         to.number(table.len() as u64);
         for entry in &table {
-            to.bytes(entry.key.name.as_bytes());
-            to.number(entry.modified.0);
-            to.number(entry.created.0);
-            to.optional_signed(entry.expires_at_ms);
-            to.byte(u8::from(entry.shared));
-            to.bytes(&entry.value.stamp);
-            to.bytes(&entry.value.body);
-            to.hand_over(PIECE_BYTES, take)?;
+            place(to, entry)?;
         }
         // The live ones came first, in the order of their names.
         to.number(self.entries.len() as u64);
@@ -255,7 +309,6 @@ impl CollectionImage {
             to.signed(event.at_ms);
             to.number(places[&event.entry.modified]);
             to.number(event.previous.as_ref().map_or(0, |entry| places[&entry.modified] + 1));
-            to.hand_over(PIECE_BYTES, take)?;
         }
         Ok(())
     }
@@ -326,7 +379,7 @@ fn read_collection(from: &mut Reader<'_>, state: &mut State) -> Result<(Arc<str>
         };
         ring.load(Arc::new(Event { kind, revision, at_ms, entry, previous, memo: Memo::default() }));
     }
-    Ok((name, Collection { entries, ring, ..Collection::default() }))
+    Ok((name, Collection { entries: entries.into(), ring, ..Collection::default() }))
 }
 
 fn at(from: &Reader<'_>, table: &[Arc<Entry>], place: u64) -> Result<Arc<Entry>, DecodeError> {
@@ -334,7 +387,11 @@ fn at(from: &Reader<'_>, table: &[Arc<Entry>], place: u64) -> Result<Arc<Entry>,
     found.cloned().ok_or_else(|| from.invalid("an event of an unknown entry"))
 }
 
-fn read_entry(from: &mut Reader<'_>, collection: &Arc<str>, newest: Revision) -> Result<Entry, DecodeError> {
+pub(crate) fn read_entry(
+    from: &mut Reader<'_>,
+    collection: &Arc<str>,
+    newest: Revision,
+) -> Result<Entry, DecodeError> {
     let name: Arc<str> = from.text()?.into();
     let modified = Revision(from.number()?);
     let created = Revision(from.number()?);

@@ -10,16 +10,21 @@
 //! the bytes mean. This plane has never heard of a Pod.
 
 mod codec;
+mod export;
 mod intern;
 mod memo;
+mod packed;
+mod quota;
 mod ring;
 mod space;
 mod types;
 mod watch;
 mod wire;
 
-pub use codec::Image;
+pub use codec::{Image, Outline};
+pub use export::{Changes, Entries};
 pub use memo::{Mark, Memo};
+pub use quota::{Alarms, Quota};
 pub use space::{Limits, Snapshot, Space, Usage};
 pub use types::{
     Applied, Command, Entry, Event, EventKind, Expect, Key, Op, Outcome, ReadError, Rejected, Revision, Term,

@@ -9,6 +9,8 @@ use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::intern;
+use crate::packed::Packable;
+use crate::quota::{Alarms, Growth, Quota};
 use crate::ring::Ring;
 use crate::types::{
     Applied, Command, Entry, Event, EventKind, Expect, Key, Op, Outcome, ReadError, Rejected, Revision, Term,
@@ -19,17 +21,34 @@ use crate::{Mark, Memo, Watch};
 /// Bounds of one tenant's key space.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes of live entries; what would add entries beyond that is refused.
+    /// Bytes of live entries, for a tenant without a [`Quota`] of its own. A log is replayed under this, so it must
+    /// be what it was when the log was written.
     pub quota_bytes: u64,
+    /// Live entries, likewise.
+    pub quota_keys: u64,
+    /// Events kept per collection, however small they are.
+    pub ring_events: usize,
     /// Bytes of events kept per collection. Per collection, so that Leases and Events push nobody into 410.
     pub ring_bytes: usize,
     /// Milliseconds that events are kept at most.
     pub history_ms: i64,
 }
 
+impl Limits {
+    /// What cells run with.
+    pub const DEFAULT: Limits = Limits {
+        quota_bytes: 512 << 20,
+        // More than fit into the bytes, so that no log from before keys were counted is replayed differently.
+        quota_keys: 3_000_000,
+        ring_events: 32_768,
+        ring_bytes: 8 << 20,
+        history_ms: 5 * 60 * 1000,
+    };
+}
+
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { quota_bytes: 512 << 20, ring_bytes: 8 << 20, history_ms: 5 * 60 * 1000 }
+        Limits::DEFAULT
     }
 }
 
@@ -42,14 +61,11 @@ pub struct Usage {
 /// Bytes an entry costs beyond its value: key, pointers, counters, its share of the map.
 const ENTRY_OVERHEAD: u64 = 200;
 
-/// This part of the quota is there beyond it, for changes to what exists.
-const RESERVE: u64 = 16;
-
 /// One tenant's key space. Cheap to share behind an `Arc`; one writer (apply), many readers.
 #[derive(Debug)]
 pub struct Space {
     limits: Limits,
-    state: RwLock<State>,
+    pub(crate) state: RwLock<State>,
 }
 
 #[derive(Debug, Default)]
@@ -67,7 +83,7 @@ pub(crate) struct State {
 
 #[derive(Debug, Default)]
 pub(crate) struct Collection {
-    pub(crate) entries: OrdMap<Arc<str>, Arc<Entry>>,
+    pub(crate) entries: Packable,
     pub(crate) ring: Ring,
     pub(crate) changed: Arc<Notify>,
 }
@@ -135,7 +151,7 @@ impl Space {
             return Err(Rejected::Fenced { written, now: term });
         }
         state.check(command)?;
-        state.check_quota(command, self.limits.quota_bytes)?;
+        state.check_quota(command, state.quota(&self.limits))?;
         let oldest_ms = command.at_ms.saturating_sub(self.limits.history_ms);
         let applied =
             command.ops.iter().map(|op| state.apply_op(op, command.at_ms, oldest_ms, &self.limits)).collect();
@@ -153,6 +169,16 @@ impl Space {
 
     pub fn usage(&self) -> Usage {
         self.state.read().usage
+    }
+
+    /// The quota in force: the tenant's own, or that of its limits.
+    pub fn quota(&self) -> Quota {
+        self.state.read().quota(&self.limits)
+    }
+
+    /// Which quotas are nearly used up.
+    pub fn alarms(&self) -> Alarms {
+        self.quota().alarms(self.usage())
     }
 
     pub fn get(&self, key: &Key) -> Option<Arc<Entry>> {
@@ -180,6 +206,9 @@ impl Space {
             .ring
             .newest_first_down_to(at)
             .ok_or(ReadError::Compacted { asked: at, oldest: found.ring.complete_after })?;
+        // Undone outside the lock: writes do not wait for a reader of the past.
+        let undo: Vec<Arc<Event>> = undo.cloned().collect();
+        drop(state);
         for event in undo {
             let name = &event.entry.key.name;
             let before = match event.kind {
@@ -236,12 +265,22 @@ impl Space {
     }
 
     /// Lets go of history that is too old at `now_ms`. Writes do so for their own collection; this is for
-    /// those that have gone quiet.
+    /// those that have gone quiet. In short steps, with the memory freed between them, so that no write waits.
     pub fn forget_history(&self, now_ms: i64) {
         let oldest_ms = now_ms.saturating_sub(self.limits.history_ms);
-        let mut state = self.state.write();
-        for collection in state.collections.values_mut() {
-            collection.ring.trim(self.limits.ring_bytes, oldest_ms);
+        let mut aged: Vec<Arc<str>> = {
+            let state = self.state.read();
+            let aged = state.collections.iter().filter(|(_, found)| found.ring.has_aged(oldest_ms));
+            aged.map(|(name, _)| name.clone()).collect()
+        };
+        while let Some(name) = aged.last() {
+            let mut gone = Vec::new();
+            if let Some(found) = self.state.write().collections.get_mut(name) {
+                found.ring.trim(&self.limits, oldest_ms, |event| gone.push(event));
+            }
+            if gone.is_empty() {
+                aged.pop();
+            }
         }
     }
 
@@ -314,26 +353,26 @@ impl State {
         Ok(())
     }
 
-    fn check_quota(&self, command: &Command, quota: u64) -> Result<(), Rejected> {
-        let mut grows = 0i128;
-        let mut adds = false;
-        for op in &command.ops {
+    fn quota(&self, limits: &Limits) -> Quota {
+        let own = self.collections.get(Quota::COLLECTION).and_then(|found| found.entries.get(Quota::NAME));
+        let own = own.and_then(|entry| Quota::decode(&entry.value.body));
+        own.unwrap_or(Quota { bytes: limits.quota_bytes, keys: limits.quota_keys })
+    }
+
+    fn check_quota(&self, command: &Command, quota: Quota) -> Result<(), Rejected> {
+        let mut growth = Growth::default();
+        for op in command.ops.iter().filter(|op| &*op.key().collection != Quota::COLLECTION) {
             let found = self.find(op.key());
-            adds |= found.is_none();
+            growth.adds |= found.is_none();
+            growth.keys += i128::from(matches!(op, Op::Put { .. })) - i128::from(found.is_some());
             let before = found.map_or(0, |entry| entry_cost(&entry.key, &entry.value));
             let after = match op {
                 Op::Put { key, value, .. } => entry_cost(key, value),
                 Op::Delete { .. } => 0,
             };
-            grows += i128::from(after) - i128::from(before);
+            growth.bytes += i128::from(after) - i128::from(before);
         }
-        // What shrinks or keeps its size is let through even over quota, and so is what changes entries a little,
-        // or nobody could ever clean up: many an upper plane writes into an entry that it is to go.
-        let limit = if adds { quota } else { quota + quota / RESERVE };
-        if grows > 0 && i128::from(self.usage.bytes) + grows > i128::from(limit) {
-            return Err(Rejected::OverQuota { used: self.usage.bytes, quota });
-        }
-        Ok(())
+        quota.admit(self.usage, &growth)
     }
 
     fn apply_op(&mut self, op: &Op, at_ms: i64, oldest_ms: i64, limits: &Limits) -> Applied {
@@ -369,7 +408,7 @@ impl State {
                     previous: previous.clone(),
                     memo: Memo::default(),
                 };
-                collection.ring.push(Arc::new(event), limits.ring_bytes, oldest_ms);
+                collection.ring.push(Arc::new(event), limits, oldest_ms);
                 collection.changed.notify_waiters();
                 Applied { revision, entry: Some(entry), previous }
             }
@@ -390,7 +429,7 @@ impl State {
                     previous: None,
                     memo: Memo::default(),
                 };
-                collection.ring.push(Arc::new(event), limits.ring_bytes, oldest_ms);
+                collection.ring.push(Arc::new(event), limits, oldest_ms);
                 collection.changed.notify_waiters();
                 Applied { revision, entry: None, previous: Some(previous) }
             }

@@ -156,6 +156,8 @@ pub enum Rejected {
     Fenced { written: Term, now: Term },
     #[error("the key space holds {used} bytes, its quota is {quota}; deletes still work")]
     OverQuota { used: u64, quota: u64 },
+    #[error("the key space holds {used} keys, its quota is {quota}; deletes still work")]
+    OverKeyQuota { used: u64, quota: u64 },
 }
 
 pub type Outcome = Result<Vec<Applied>, Rejected>;

@@ -67,6 +67,10 @@ impl Writer {
         }
         Ok(())
     }
+    /// Bytes written so far.
+    pub fn offset(&self) -> usize {
+        self.0.len()
+    }
     pub fn finish(self) -> Vec<u8> {
         self.0
     }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use store_mvcc::{Command, Expect, Key, Limits, Op, ReadError, Revision, Space, Term, Value};
+use store_mvcc::{
+    Command, Expect, Key, Limits, Op, Quota, ReadError, Rejected, Revision, Space, Term, Value,
+};
 
 fn put(space: &Space, collection: &str, name: &str, body: &str, at_ms: i64) -> Revision {
     let value = Value { body: body.to_owned().into(), stamp: "".into() };
@@ -70,6 +72,61 @@ fn a_full_key_space_can_still_be_cleaned_up() {
         created.is_err()
     });
     assert!((1..10).contains(&refused.count()), "new entries wait until enough is gone, and no longer");
+}
+
+#[test]
+fn a_tenants_own_quota_raises_alarms_and_lets_deletes_through() {
+    let put = |name: &str, bytes: usize| {
+        let value = Value { body: "x".repeat(bytes).into(), stamp: "".into() };
+        Op::Put {
+            key: Key::new("pods", name),
+            value,
+            expect: Expect::Any,
+            expires_at_ms: None,
+            shared: false,
+        }
+    };
+    let delete = |name: &str| Op::Delete { key: Key::new("pods", name), expect: Expect::Any };
+    let quota = |bytes, keys| Quota { bytes, keys }.to_op();
+    // The quota is a key itself. Alarms are of bytes, and of keys.
+    let rows = [
+        (vec![quota(10_000, 3), put("a", 1)], "done", (false, false)),
+        (vec![put("b", 1)], "done", (false, true)),
+        (vec![put("c", 1)], "too many", (false, true)),
+        (vec![put("c", 1), delete("b")], "done", (false, true)),
+        (vec![put("a", 9_000)], "done", (true, true)),
+        (vec![delete("c")], "done", (true, false)),
+        (vec![put("c", 1_000)], "too large", (true, false)),
+        (vec![quota(1, 1)], "done", (true, true)),
+        (vec![delete("a")], "done", (true, true)),
+        (vec![quota(u64::MAX, u64::MAX)], "done", (false, false)),
+        (vec![put("c", 20_000)], "done", (false, false)),
+    ];
+    let mut space = Space::new(Limits::default());
+    for (row, (ops, expected, alarms)) in rows.into_iter().enumerate() {
+        let outcome = match space.apply(Term(1), &Command { ops, fence: None, at_ms: 0 }) {
+            Ok(_) => "done",
+            Err(Rejected::OverKeyQuota { .. }) => "too many",
+            Err(Rejected::OverQuota { .. }) => "too large",
+            Err(other) => panic!("row {row}: {other}"),
+        };
+        space = Space::restore(Limits::default(), &space.image().encode()).expect("an image");
+        assert_eq!((outcome, (space.alarms().bytes, space.alarms().keys)), (expected, alarms), "row {row}");
+    }
+}
+
+#[test]
+fn history_ends_by_count_and_no_single_write_pays_for_a_burst_that_grew_old() {
+    let space = space(Limits { ring_events: 1000, history_ms: 1000, ..Limits::default() });
+    let oldest = || (0..2000).find(|from| space.watch("pods", Revision(*from)).is_ok());
+    for _ in 0..1100 {
+        put(&space, "pods", "a", "x", 0);
+    }
+    assert_eq!(oldest(), Some(100));
+    put(&space, "pods", "a", "x", 5000);
+    assert_eq!(oldest(), Some(356));
+    space.forget_history(5000);
+    assert_eq!(oldest(), Some(1100));
 }
 
 #[test]

@@ -13,7 +13,8 @@ use store_mvcc::{
 };
 use store_raft::{Group, Host, HostConfig, HostError, WriteError};
 
-const LIMITS: Limits = Limits { quota_bytes: 100 << 10, ring_bytes: 8 << 10, history_ms: 60_000 };
+const LIMITS: Limits =
+    Limits { quota_bytes: 100 << 10, ring_bytes: 8 << 10, history_ms: 60_000, ..Limits::DEFAULT };
 
 /// One kind of group, and how to let it go through what a restart is to it.
 struct World {

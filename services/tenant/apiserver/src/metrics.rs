@@ -285,6 +285,15 @@ fn expose_stored(own: &mut Registry, objects: &tenant_registry::Registry) {
     let used = i64::try_from(space.usage().bytes).unwrap_or(i64::MAX);
     size.get_or_create(&[("storage_cluster_id", "roadstead")]).set(used);
     own.register("storage_size_bytes", "Bytes of the cluster's key space", size);
+    let quotas: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
+    let alarms: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
+    let (quota, on) = (space.quota(), space.alarms());
+    for (unit, limit, on) in [("bytes", quota.bytes, on.bytes), ("keys", quota.keys, on.keys)] {
+        quotas.get_or_create(&[("unit", unit)]).set(i64::try_from(limit).unwrap_or(i64::MAX));
+        alarms.get_or_create(&[("unit", unit)]).set(i64::from(on));
+    }
+    own.register("storage_quota", "What the cluster's key space may hold", quotas);
+    own.register("storage_quota_alarm", "1 while nine tenths of the quota or more are used", alarms);
 }
 
 /// The verb as upstream's metrics spell it.

@@ -24,6 +24,13 @@ pub(crate) fn write_status(cause: &WriteError) -> Status {
                 "the cluster's store is full: it holds {used} bytes and its quota is {quota}; deleting still works"
             ),
         ),
+        WriteError::Rejected(Rejected::OverKeyQuota { used, quota }) => Status::failure(
+            403,
+            Reason::Forbidden,
+            format!(
+                "the cluster's store is full: it holds {used} objects and its quota is {quota}; deleting still works"
+            ),
+        ),
         WriteError::NoLeader => {
             Status::unavailable("the cluster's store has no leader at the moment").retry_after(1)
         }
