@@ -1,4 +1,4 @@
-//! A group's state in one file, so that its log can be short.
+//! A group's state on disk, so that its log can be short.
 //!
 //! ```text
 //! "RDSTCKPT"  checksum u32  format u8  tenant 16 bytes  applied position  membership  image, packed or not
@@ -8,23 +8,36 @@
 //!
 //! A new one is written beside the old and renamed over it, both synced, so that there is always exactly
 //! one that is whole.
+//!
+//! A large group's is incremental: in the place of the image the file has a `manifest`, and the entries are in
+//! `parts`, which one checkpoint takes over from the last.
 
+mod manifest;
+mod parts;
+
+use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 
 use base_ids::TenantId;
 use bytes::Bytes;
-use store_log::{File, Files, Position};
+use store_log::{File, Files, Log, Position};
 use store_mvcc::{DecodeError, Image, Reader, Writer};
 
+use self::manifest::Manifest;
+use self::parts::Parts;
 use crate::HostError;
 use crate::codec;
+use crate::data_keys::{self, DataKeys};
+use crate::replica::group_of;
 use crate::seal::{self, Piece, Seal, Vault};
 use crate::types::StoredMembership;
 
 const MAGIC: [u8; 8] = *b"RDSTCKPT";
 const OPEN_FORMAT: u8 = 1;
 const SEALED_FORMAT: u8 = 2;
+const OPEN_MANIFEST_FORMAT: u8 = 3;
+const SEALED_MANIFEST_FORMAT: u8 = 4;
 const SUM_AT: usize = 8;
 const CONTENT_AT: usize = 12;
 
@@ -34,6 +47,48 @@ const DEFLATED: u8 = 1;
 const COMPRESS_UP_TO: usize = 1 << 20;
 /// Sealed at once.
 const PIECE_BYTES: usize = 256 << 10;
+
+/// Values of so many bytes are written whole each time: one small file is cheaper than keeping track.
+pub(crate) const WHOLE_UP_TO: u64 = 1 << 20;
+
+/// How much of the last checkpoint the next one takes over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// As much as is worth keeping.
+    Incremental,
+    /// For a full disk: no history, and the emptiest parts are given up, as far as `copy_bytes` of them are of use.
+    Compact { copy_bytes: u64 },
+    /// Nothing: its key is being retired, or it is damaged.
+    Rewrite,
+}
+
+/// What a file's format number says.
+#[derive(Clone, Copy)]
+struct Format {
+    sealed: bool,
+    manifest: bool,
+}
+
+impl Format {
+    fn from_byte(found: u8) -> Result<Format, DecodeError> {
+        match found {
+            OPEN_FORMAT => Ok(Format { sealed: false, manifest: false }),
+            SEALED_FORMAT => Ok(Format { sealed: true, manifest: false }),
+            OPEN_MANIFEST_FORMAT => Ok(Format { sealed: false, manifest: true }),
+            SEALED_MANIFEST_FORMAT => Ok(Format { sealed: true, manifest: true }),
+            _ => Err(DecodeError::Version { found, known: SEALED_MANIFEST_FORMAT }),
+        }
+    }
+
+    fn to_byte(self) -> u8 {
+        match (self.sealed, self.manifest) {
+            (false, false) => OPEN_FORMAT,
+            (true, false) => SEALED_FORMAT,
+            (false, true) => OPEN_MANIFEST_FORMAT,
+            (true, true) => SEALED_MANIFEST_FORMAT,
+        }
+    }
+}
 
 /// The state of a group at one position of its log.
 #[derive(Clone)]
@@ -75,10 +130,20 @@ impl Checkpoint {
 
     /// As a peer has sent it.
     pub(crate) fn decode(tenant: TenantId, bytes: &Bytes) -> Result<Checkpoint, DecodeError> {
-        Checkpoint::read(tenant, bytes, None)
+        match Checkpoint::read(tenant, bytes, None)? {
+            (_, Format { manifest: true, .. }) => {
+                Err(Reader::new(bytes).invalid("a manifest without its parts"))
+            }
+            (checkpoint, _) => Ok(checkpoint),
+        }
     }
 
-    fn read(tenant: TenantId, bytes: &Bytes, seal: Option<&Seal>) -> Result<Checkpoint, DecodeError> {
+    /// One file; where the format says so, `image` is a manifest.
+    fn read(
+        tenant: TenantId,
+        bytes: &Bytes,
+        seal: Option<&Seal>,
+    ) -> Result<(Checkpoint, Format), DecodeError> {
         let mut from = Reader::new(bytes);
         if from.take(MAGIC.len())? != MAGIC {
             return Err(from.invalid("no checkpoint"));
@@ -87,28 +152,25 @@ impl Checkpoint {
         if crc32fast::hash(&bytes[CONTENT_AT..]).to_le_bytes() != sum {
             return Err(from.invalid("checksum mismatch"));
         }
-        let format = from.byte()?;
-        if format != SEALED_FORMAT && format != OPEN_FORMAT {
-            return Err(DecodeError::Version { found: format, known: SEALED_FORMAT });
-        }
+        let format = Format::from_byte(from.byte()?)?;
         if from.take(16)? != tenant.as_uuid().as_bytes() {
             return Err(from.invalid("the checkpoint of another cluster"));
         }
         let applied =
             codec::read_position(&mut from)?.ok_or_else(|| from.invalid("a checkpoint of nothing"))?;
         let membership = codec::read_stored_membership(&mut from)?;
-        let image = match (format, seal) {
-            (SEALED_FORMAT, Some(seal)) => {
+        let image = match (format.sealed, seal) {
+            (true, Some(seal)) => {
                 let opened = Bytes::from(unseal(&mut from, seal, applied)?);
                 read_image(&mut Reader::new(&opened), &opened)?
             }
-            (SEALED_FORMAT, None) => return Err(from.invalid("a sealed checkpoint, and no key")),
+            (true, None) => return Err(from.invalid("a sealed checkpoint, and no key")),
             (_, Some(seal)) if !seal.allows_plain(applied.index) => {
                 return Err(from.invalid("a checkpoint without a seal"));
             }
             _ => read_image(&mut from, bytes)?,
         };
-        Ok(Checkpoint { applied, membership, image })
+        Ok((Checkpoint { applied, membership, image }, format))
     }
 }
 
@@ -138,23 +200,40 @@ fn unseal(from: &mut Reader<'_>, seal: &Seal, applied: Position) -> Result<Vec<u
     Ok(whole)
 }
 
-/// Where checkpoints are, and the keys to them: a file of each per tenant.
+/// Where checkpoints are, and the keys to them. Of one tenant's, only one is written or read at a time: its
+/// replica sees to that.
 #[derive(Clone)]
 pub(crate) struct Checkpoints {
     files: Arc<dyn Files>,
-    vault: Option<Arc<dyn Vault>>,
+    parts: Arc<Parts>,
+    pub(crate) keys: Arc<DataKeys>,
 }
 
 impl Checkpoints {
-    pub(crate) fn new(files: Arc<dyn Files>, vault: Option<Arc<dyn Vault>>) -> Checkpoints {
-        Checkpoints { files, vault }
+    pub(crate) fn new(
+        files: Arc<dyn Files>,
+        vault: Option<Arc<dyn Vault>>,
+    ) -> Result<Checkpoints, HostError> {
+        let parts = Parts::find(files.clone()).map_err(|source| HostError::Io {
+            doing: "list",
+            path: files.path(""),
+            source,
+        })?;
+        Ok(Checkpoints { parts: Arc::new(parts), keys: Arc::new(DataKeys::new(files.clone(), vault)), files })
     }
 
-    /// The key of a tenant whose next entry will be `next_index`; made now if it never had one. Blocks.
-    pub(crate) fn open_seal(&self, tenant: TenantId, next_index: u64) -> Result<Option<Seal>, HostError> {
-        let Some(vault) = &self.vault else { return Ok(None) };
-        let opened = Seal::open(&*self.files, &**vault, tenant, next_index);
-        opened.map(Some).map_err(|source| HostError::Key { tenant, source })
+    /// The key of a tenant in `log`; made now if it never had one. Blocks.
+    pub(crate) fn open_seal(&self, tenant: TenantId, log: &Log) -> Result<Option<Seal>, HostError> {
+        if let Some(seal) = self.keys.open(tenant)? {
+            return Ok(Some(seal));
+        }
+        // A new key in the place of a lost one would make whole data look damaged.
+        let next_index = log.state(group_of(tenant))?.ok_or(HostError::Unknown(tenant))?.next_index();
+        let newest = log.read(group_of(tenant), next_index.saturating_sub(1)..next_index)?;
+        if newest.iter().any(codec::is_sealed) || self.format(tenant).is_some_and(|format| format.sealed) {
+            return Err(self.keys.missing(tenant));
+        }
+        self.keys.make(tenant, next_index)
     }
 
     /// The key of a tenant that is only being made. Blocks.
@@ -164,25 +243,27 @@ impl Checkpoints {
         if self.files.open(&name(tenant)).is_ok() {
             self.remove(tenant).map_err(|source| HostError::Io { doing: "remove", path, source })?;
         }
-        let Some(vault) = &self.vault else { return Ok(None) };
-        let made = Seal::make(&*self.files, &**vault, tenant, 0);
-        made.map(Some).map_err(|source| HostError::Key { tenant, source })
+        self.keys.make(tenant, 0)
     }
 
-    /// Makes `checkpoint` the tenant's; durable when it returns. Blocks.
+    /// Makes `checkpoint` the tenant's, whatever came before it; durable when it returns. Blocks.
     pub(crate) fn save(
         &self,
         seal: Option<&Seal>,
         tenant: TenantId,
         checkpoint: &Checkpoint,
     ) -> io::Result<()> {
-        let mut file = Unfinished::begin(self, seal, tenant, checkpoint.applied, &checkpoint.membership)?;
-        file.take(&checkpoint.image)?;
-        file.finish()?;
+        self.replace(tenant, || {
+            let mut file =
+                Unfinished::begin(self, seal, tenant, checkpoint.applied, &checkpoint.membership, false)?;
+            file.take(&checkpoint.image)?;
+            Ok((file.finish()?, Manifest::default()))
+        })?;
         Ok(())
     }
 
-    /// The same for a state that is in memory, of which no second copy is made. Returns how long the image is.
+    /// The same for a state in memory that has followed from the last checkpoint; no second copy of it is made.
+    /// Returns the bytes that the checkpoint takes on the disk.
     pub(crate) fn save_image(
         &self,
         seal: Option<&Seal>,
@@ -190,10 +271,72 @@ impl Checkpoints {
         applied: Position,
         membership: &StoredMembership,
         image: &Image,
+        mode: Mode,
     ) -> io::Result<u64> {
-        let mut file = Unfinished::begin(self, seal, tenant, applied, membership)?;
-        image.write(|piece| file.take(piece))?;
-        file.finish()
+        let outline = image.outline();
+        let values_bytes: u64 = outline.entries.iter().map(|(_, entry)| entry.value.len() as u64).sum();
+        if values_bytes <= WHOLE_UP_TO {
+            return self.replace(tenant, || {
+                let mut file = Unfinished::begin(self, seal, tenant, applied, membership, false)?;
+                image.write(|piece| file.take(piece))?;
+                Ok((file.finish()?, Manifest::default()))
+            });
+        }
+        let last = self.last_manifest(tenant, seal);
+        if let Some(last) = &last {
+            // What a crash has left may be the room that is needed now.
+            self.parts.retain(tenant, |number| last.parts.contains_key(number))?;
+        }
+        self.replace(tenant, || {
+            let manifest = self.parts.write(seal, tenant, outline, last.unwrap_or_default(), mode)?;
+            let mut file = Unfinished::begin(self, seal, tenant, applied, membership, true)?;
+            file.take(&manifest.encode())?;
+            Ok((file.finish()?, manifest))
+        })
+    }
+
+    /// Puts what `write` leaves unfinished in the place of the last checkpoint, or gives back the room it took.
+    fn replace(
+        &self,
+        tenant: TenantId,
+        write: impl FnOnce() -> io::Result<(u64, Manifest)>,
+    ) -> io::Result<u64> {
+        let before = self.parts.numbers(tenant);
+        let (bytes, manifest) = write().inspect_err(|_| {
+            // The first error is the one to tell; what stays is removed the next time.
+            let _ = remove_file(&*self.files, &unfinished(tenant));
+            let _ = self.parts.retain(tenant, |number| before.contains(number));
+        })?;
+        self.files.rename(&unfinished(tenant), &name(tenant))?;
+        self.files.sync_directory()?;
+        if let Err(error) = self.parts.retain(tenant, |number| manifest.parts.contains_key(number)) {
+            tracing::warn!(%tenant, %error, "parts of an old checkpoint stay for now");
+        }
+        Ok(bytes + manifest.parts_bytes())
+    }
+
+    /// The manifest on the disk, if there is one to build on.
+    fn last_manifest(&self, tenant: TenantId, seal: Option<&Seal>) -> Option<Manifest> {
+        self.format(tenant).filter(|format| format.manifest && format.sealed == seal.is_some())?;
+        let bytes = read_file(&*self.files, &name(tenant)).ok()?;
+        Manifest::decode(&Checkpoint::read(tenant, &bytes.into(), seal).ok()?.0.image).ok()
+    }
+
+    fn format(&self, tenant: TenantId) -> Option<Format> {
+        let mut byte = [0];
+        self.files.open(&name(tenant)).ok()?.read_at(CONTENT_AT as u64, &mut byte).ok()?;
+        Format::from_byte(byte[0]).ok()
+    }
+
+    /// Whether the tenant's checkpoint is one that the next can build on. Blocks.
+    pub(crate) fn is_incremental(&self, tenant: TenantId) -> bool {
+        self.format(tenant).is_some_and(|format| format.manifest)
+    }
+
+    /// Bytes of the tenant's checkpoint on the disk. Blocks.
+    pub(crate) fn bytes(&self, tenant: TenantId) -> u64 {
+        let names = self.parts.numbers(tenant).into_iter().map(|number| parts::name(tenant, number));
+        names.chain([name(tenant)]).filter_map(|name| self.files.open(&name).ok()?.length().ok()).sum()
     }
 
     /// The tenant's checkpoint, or `None` if it never had one. Blocks.
@@ -203,30 +346,26 @@ impl Checkpoints {
         seal: Option<&Seal>,
     ) -> Result<Option<Checkpoint>, HostError> {
         let path = self.files.path(&name(tenant));
-        let io = |source| HostError::Io { doing: "read", path: path.clone(), source };
-        let file = match self.files.open(&name(tenant)) {
-            Ok(file) => file,
+        let bytes = match read_file(&*self.files, &name(tenant)) {
+            Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io(error)),
+            Err(source) => return Err(HostError::Io { doing: "read", path, source }),
         };
-        let mut bytes = vec![0; usize::try_from(file.length().map_err(io)?).unwrap_or(0)];
-        let read = file.read_at(0, &mut bytes).map_err(io)?;
-        bytes.truncate(read);
-        let checkpoint = Checkpoint::read(tenant, &bytes.into(), seal)
-            .map_err(|source| HostError::Checkpoint { path, source })?;
+        let unreadable = |source| HostError::Checkpoint { path: path.clone(), source };
+        let (mut checkpoint, format) = Checkpoint::read(tenant, &bytes.into(), seal).map_err(unreadable)?;
+        if format.manifest {
+            let manifest = Manifest::decode(&checkpoint.image).map_err(unreadable)?;
+            checkpoint.image = self.parts.read(seal.filter(|_| format.sealed), tenant, &manifest)?.into();
+        }
         Ok(Some(checkpoint))
     }
 
     /// Removes whatever there is of the tenant.
     pub(crate) fn remove(&self, tenant: TenantId) -> io::Result<()> {
-        seal::destroy(&*self.files, tenant)?;
-        for name in [name(tenant), unfinished(tenant)] {
-            match self.files.remove(&name) {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
-        }
+        self.keys.destroy(tenant)?;
+        remove_file(&*self.files, &name(tenant))?;
+        remove_file(&*self.files, &unfinished(tenant))?;
+        self.parts.retain(tenant, |_| false)?;
         self.files.sync_directory()
     }
 
@@ -239,11 +378,15 @@ impl Checkpoints {
             tracing::warn!("the log has no cluster, and there are checkpoints; they stay");
             return Ok(());
         }
+        let tenants: HashSet<TenantId> = tenants.iter().copied().collect();
+        for tenant in self.parts.tenants() {
+            self.parts.retain(tenant, |_| tenants.contains(&tenant))?;
+        }
         for file in files {
-            if let Some(tenant) = seal::owner(&file)
+            if let Some(tenant) = data_keys::owner(&file)
                 && !tenants.contains(&tenant)
             {
-                seal::destroy(&*self.files, tenant)?;
+                self.keys.destroy(tenant)?;
                 continue;
             }
             let keep = match file.strip_suffix(".checkpoint") {
@@ -252,7 +395,7 @@ impl Checkpoints {
                 None => !file.ends_with(".unfinished"),
             };
             if !keep {
-                self.files.remove(&file)?;
+                remove_file(&*self.files, &file)?;
             }
         }
         self.files.sync_directory()
@@ -261,9 +404,7 @@ impl Checkpoints {
 
 /// A checkpoint on its way to the disk. What is short enough to be packed waits in memory until it is whole.
 struct Unfinished<'a> {
-    files: &'a dyn Files,
     seal: Option<&'a Seal>,
-    tenant: TenantId,
     applied: Position,
     file: Arc<dyn File>,
     length: u64,
@@ -282,17 +423,16 @@ impl Unfinished<'_> {
         tenant: TenantId,
         applied: Position,
         membership: &StoredMembership,
+        manifest: bool,
     ) -> io::Result<Unfinished<'a>> {
         let file = of.files.create(&unfinished(tenant), 0)?;
-        let format = if seal.is_some() { SEALED_FORMAT } else { OPEN_FORMAT };
+        let format = Format { sealed: seal.is_some(), manifest }.to_byte();
         let head = head(format, tenant, applied, membership).finish();
         file.write_at(0, &head)?;
         let mut sum = crc32fast::Hasher::new();
         sum.update(&head[CONTENT_AT..]);
         Ok(Unfinished {
-            files: &*of.files,
             seal,
-            tenant,
             applied,
             file,
             length: head.len() as u64,
@@ -356,7 +496,7 @@ impl Unfinished<'_> {
         Ok(())
     }
 
-    /// Puts it in the place of the last one; durable when it returns. Returns how long the image is.
+    /// Syncs the file, and says how long it is.
     fn finish(mut self) -> io::Result<u64> {
         if self.image_bytes <= COMPRESS_UP_TO as u64 {
             let mut packed = Writer::with_capacity(self.waiting.len() / 2);
@@ -367,9 +507,24 @@ impl Unfinished<'_> {
         self.write_piece(true)?;
         self.file.write_at(SUM_AT as u64, &self.sum.clone().finalize().to_le_bytes())?;
         self.file.sync()?;
-        self.files.rename(&unfinished(self.tenant), &name(self.tenant))?;
-        self.files.sync_directory()?;
-        Ok(self.image_bytes)
+        Ok(self.length)
+    }
+}
+
+/// All of one file.
+pub(crate) fn read_file(files: &dyn Files, name: &str) -> io::Result<Vec<u8>> {
+    let file = files.open(name)?;
+    let mut bytes = vec![0; usize::try_from(file.length()?).unwrap_or(0)];
+    let read = file.read_at(0, &mut bytes)?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
+
+/// Removes a file, if it is there.
+fn remove_file(files: &dyn Files, name: &str) -> io::Result<()> {
+    match files.remove(name) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }
 

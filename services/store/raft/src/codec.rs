@@ -94,6 +94,11 @@ pub(crate) fn encode_record(seal: Option<&Seal>, position: Position, payload: &P
     Record { position, body: body.into() }
 }
 
+/// Whether it takes a key to read `record`.
+pub(crate) fn is_sealed(record: &Record) -> bool {
+    record.body.first() == Some(&SEALED)
+}
+
 /// The inverse of [`encode_record`].
 pub(crate) fn decode_record(seal: Option<&Seal>, record: Record) -> Result<Entry, DecodeError> {
     let Record { position, body } = record;

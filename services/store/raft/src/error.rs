@@ -41,12 +41,23 @@ pub enum HostError {
     Unknown(TenantId),
     #[error("cluster {0} has a replica here already")]
     Exists(TenantId),
+    /// A founding replica is made once; this cell may join as a learner.
+    #[error(
+        "join refused: cluster {0} was founded already, and this cell's first replica cannot be made again"
+    )]
+    Taken(TenantId),
     /// Only this cluster is affected: its files need repair or its replica a rebuild.
     #[error("{path} is no checkpoint that this version can read")]
     Checkpoint { path: PathBuf, source: DecodeError },
-    /// Its data cannot be read before the provider's key is back.
-    #[error("the data key of cluster {tenant} cannot be had")]
+    /// Nothing is damaged: its data can be read again once the provider's key is back.
+    #[error("the provider key for cluster {tenant} is not available")]
     Key { tenant: TenantId, source: io::Error },
+    /// This replica's data cannot be read before that file is back; other replicas have keys of their own.
+    #[error("the data key of cluster {tenant} cannot be read from {path}")]
+    DataKey { tenant: TenantId, path: PathBuf, source: io::Error },
+    /// Both keys stay in use and nothing is lost; rotating again finishes it.
+    #[error("the old data key of cluster {tenant} is not retired yet")]
+    Rotation { tenant: TenantId, source: WriteError },
     #[error("the log of cluster {tenant} is unreadable at index {index}: {reason}")]
     Entry { tenant: TenantId, index: u64, reason: String },
     #[error("cluster {tenant} cannot start its consensus: {reason}")]

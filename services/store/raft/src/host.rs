@@ -1,11 +1,15 @@
 //! All groups of one cell: one directory, one log, one limit on what is in flight.
 
+mod joining;
+mod rotation;
+mod upkeep;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use bytes::Bytes;
@@ -14,8 +18,10 @@ use parking_lot::Mutex;
 use store_log::{Change, Failure, Files, Log, LogConfig, OsFiles, Position, Stats, Urgency};
 use store_mvcc::{Command, Limits};
 use tokio::sync::{OnceCell, Semaphore, watch};
+use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoints;
+use crate::election::ELECTIONS_AT_ONCE;
 use crate::member::{Common, MAX_UNITS, Member, RaftConfigs};
 use crate::message::{Request, Response};
 use crate::replica::{Replica, group_of, tenant_of};
@@ -36,6 +42,8 @@ pub struct HostConfig {
     pub rest_after: Duration,
     /// A group that wrote so much has its Raft closed and opened again, since its rings have grown by then.
     pub rest_after_writes: u64,
+    /// Entries that a group with peers keeps behind its checkpoint; a replica that lacks more is sent a snapshot.
+    pub entries_kept: u64,
     /// How other cells are reached; without one, groups have no replicas elsewhere.
     pub transport: Option<Arc<dyn Transport>>,
     /// Wraps the keys that clusters' data is sealed with; without one, it is written as it is.
@@ -50,6 +58,7 @@ impl HostConfig {
             log: LogConfig::default(),
             rest_after: Duration::from_secs(2),
             rest_after_writes: 100_000,
+            entries_kept: 2_000,
             transport: None,
             vault: None,
         }
@@ -69,8 +78,8 @@ type Place = Arc<OnceCell<Arc<Member>>>;
 /// The replicas that one cell has. One per process and directory.
 pub struct Host {
     config: HostConfig,
-    log: Log,
-    checkpoints: Checkpoints,
+    pub(crate) log: Log,
+    pub(crate) checkpoints: Checkpoints,
     common: Common,
     places: Mutex<HashMap<TenantId, Place>>,
     /// Nothing is opened any more.
@@ -84,7 +93,7 @@ impl Host {
     pub async fn open(directory: impl AsRef<Path>, config: HostConfig) -> Result<Arc<Host>, HostError> {
         let directory = directory.as_ref().to_owned();
         let log_config = config.log;
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = crate::blocking::spawn(move || {
             // The lock on the log protects both: it is let go when the log's writer has ended.
             let log_files: Arc<dyn Files> = Arc::new(OsFiles::open(&directory.join("log"))?);
             let checkpoints = OsFiles::open_unlocked(&directory.join("checkpoints"))?;
@@ -102,7 +111,7 @@ impl Host {
             .into_iter()
             .flatten()
             .flatten()
-            .any(|file| file.file_name().to_str().is_some_and(|name| crate::seal::owner(name).is_some()))
+            .any(|file| file.file_name().to_str().is_some_and(|name| crate::data_keys::owner(name).is_some()))
     }
 
     /// As [`Host::open`], on files of the caller's choice; for tests and the simulator.
@@ -115,20 +124,23 @@ impl Host {
         Host::start(log, checkpoint_files, config).await
     }
 
-    async fn start(log: Log, files: Arc<dyn Files>, config: HostConfig) -> Result<Arc<Host>, HostError> {
-        let checkpoints = Checkpoints::new(files, config.vault.clone());
+    /// As [`Host::open`], on a log that is open already, with checkpoints and keys in `files`.
+    pub async fn start(log: Log, files: Arc<dyn Files>, config: HostConfig) -> Result<Arc<Host>, HostError> {
+        let checkpoints = Checkpoints::new(files, config.vault.clone())?;
         for group in log.groups() {
             // Made halfway when the process ended; nobody was told that it exists.
-            if log.note(group, note::IDENTITY).is_none() {
+            if log.note(group, note::IDENTITY).is_none() && log.state(group).is_ok() {
                 log.submit(group, vec![Change::Remove], Urgency::Soon, |_| {})?;
             }
         }
         let host = Arc::new(Host {
             common: Common {
-                raft_configs: Arc::new(raft_configs()?),
+                raft_configs: Arc::new(raft_configs(config.entries_kept)?),
                 transport: config.transport.clone(),
                 in_flight: Arc::new(Semaphore::new(MAX_UNITS)),
                 awake: Arc::default(),
+                directory: Arc::default(),
+                elections: Arc::new(Semaphore::new(ELECTIONS_AT_ONCE)),
             },
             places: Mutex::default(),
             closed: AtomicBool::new(false),
@@ -137,13 +149,14 @@ impl Host {
             checkpoints,
         });
         let sweeping = host.clone();
-        let swept = tokio::task::spawn_blocking(move || sweeping.checkpoints.sweep(&sweeping.tenants()));
+        let swept = crate::blocking::spawn(move || sweeping.checkpoints.sweep(&sweeping.tenants()));
         match swept.await {
             Ok(Ok(())) => {}
             // Leftovers cost room, nothing else.
             Ok(Err(error)) => tracing::warn!(%error, "cannot sweep the checkpoints"),
             Err(error) => tracing::warn!(%error, "cannot sweep the checkpoints"),
         }
+        tokio::spawn(upkeep::run(Arc::downgrade(&host)));
         tokio::spawn(rest_round(Arc::downgrade(&host)));
         if host.config.transport.is_some() {
             tokio::spawn(tend_round(Arc::downgrade(&host)));
@@ -154,7 +167,7 @@ impl Host {
 
     /// Every tenant with a replica here, open or not.
     pub fn tenants(&self) -> Vec<TenantId> {
-        let complete = |group: &store_log::GroupId| self.log.note(*group, note::IDENTITY).is_some();
+        let complete = |group: &store_log::GroupId| self.has(tenant_of(*group));
         self.log.groups().into_iter().filter(complete).map(tenant_of).collect()
     }
 
@@ -174,12 +187,14 @@ impl Host {
         cells: &[CellId],
         bootstrap: Command,
     ) -> Result<Group, HostError> {
+        self.check_vacant(tenant, cells).await?;
         self.make(tenant, self.form(tenant, cells, Some(bootstrap))).await
     }
 
     /// Makes this cell's replica of a group that the first of `cells` founds. It has nothing in it until the
     /// founder sends it.
     pub async fn join(&self, tenant: TenantId, cells: &[CellId]) -> Result<Group, HostError> {
+        self.check_vacant(tenant, cells).await?;
         self.make(tenant, self.form(tenant, cells, None)).await
     }
 
@@ -213,7 +228,7 @@ impl Host {
 
     /// Raft of a group with peers is open all the time: it has to answer.
     async fn wake(&self, member: &Arc<Member>) -> Result<(), HostError> {
-        if member.has_peers() {
+        if member.has_peers() || member.leadership().borrow().is_none() {
             let opened = member.open().await;
             opened.map(drop).map_err(|error| HostError::Consensus {
                 tenant: member.tenant(),
@@ -248,7 +263,7 @@ impl Host {
             _ => return Err(consensus("this cell has another place in it".to_owned())),
         };
         let checkpoints = self.checkpoints.clone();
-        let sealed = tokio::task::spawn_blocking(move || checkpoints.make_seal(tenant));
+        let sealed = crate::blocking::spawn(move || checkpoints.make_seal(tenant));
         let seal = sealed.await.map_err(|_| HostError::Closed)??;
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
         let replica = Replica::empty(tenant, id, limits, log, checkpoints, seal);
@@ -308,7 +323,7 @@ impl Host {
 
     async fn load(&self, tenant: TenantId) -> Result<Arc<Member>, HostError> {
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
-        let loaded = tokio::task::spawn_blocking(move || Replica::load(tenant, limits, log, checkpoints));
+        let loaded = crate::blocking::spawn(move || Replica::load(tenant, limits, log, checkpoints));
         let replica = loaded.await.map_err(|_| HostError::Closed)??;
         self.member(replica, false)
     }
@@ -321,7 +336,7 @@ impl Host {
     /// that it is a cell of the same fleet. What cannot be done is said in the answer.
     pub async fn receive(&self, tenant: TenantId, from: CellId, message: &[u8]) -> Bytes {
         let failed = |reason: String| Response::Failed { reason }.encode();
-        let request = match Request::decode(message) {
+        let (address, request) = match Request::decode(message) {
             Ok(request) => request,
             Err(error) => return failed(format!("a message that is none: {error}")),
         };
@@ -329,6 +344,9 @@ impl Host {
         // replica that came back while it is being deleted would go on in memory without anything on disk.
         let member = match self.opened(tenant) {
             Some(member) => member,
+            // Without taking its place, where it may be about to be made.
+            None if self.identity(tenant).is_none() => return failed(HostError::Unknown(tenant).to_string()),
+            None if self.header_summary(tenant).is_some() => return failed(WriteError::Closed.to_string()),
             None => {
                 if let Err(error) = self.open_group(tenant).await {
                     return failed(error.to_string());
@@ -342,15 +360,7 @@ impl Host {
         if member.is_closed() {
             return failed(WriteError::Closed.to_string());
         }
-        // A cell without a replica has nothing to say in the group, or one that is no longer its own could write
-        // what it likes into every cluster. Only a replica that knows of nobody yet believes whoever fills it. (Once
-        // replicas can be added, who speaks before the entry that adds it is applied here has to be known from
-        // elsewhere.)
-        let cells = member.cells();
-        if !cells.is_empty() && !cells.contains(&from) {
-            return failed(format!("cell {from} has no replica of {tenant}"));
-        }
-        member.receive(request).await.encode()
+        member.hear(from, address, request).await.encode()
     }
 
     /// Removes a tenant's replica and everything on disk of it. Of one that is unknown too: an earlier attempt may
@@ -372,8 +382,9 @@ impl Host {
             self.log.commit(group_of(tenant), vec![Change::Remove]).await?;
         }
         let checkpoints = self.checkpoints.clone();
-        let removed = tokio::task::spawn_blocking(move || checkpoints.remove(tenant)).await;
+        let removed = crate::blocking::spawn(move || checkpoints.remove(tenant)).await;
         self.forget(tenant, &place);
+        self.common.directory.forget(tenant);
         match removed {
             Ok(Ok(())) if known => Ok(()),
             Ok(Ok(())) => Err(HostError::Unknown(tenant)),
@@ -420,21 +431,9 @@ impl Host {
         futures::future::join_all(places.iter().filter_map(|place| place.get()).map(|member| member.close()))
             .await;
         let log = self.log.clone();
-        if tokio::task::spawn_blocking(move || log.close()).await.is_err() {
+        if crate::blocking::spawn(move || log.close()).await.is_err() {
             tracing::error!("the log did not close cleanly");
         }
-    }
-
-    /// Makes room for replica `id` of a group whose leader will add it and send it everything.
-    #[cfg(test)]
-    pub(crate) async fn make_room(&self, tenant: TenantId, id: u64) -> Result<(), HostError> {
-        let change = Change::Note { slot: note::IDENTITY, value: note::encode_identity(id) };
-        Ok(self.log.commit(group_of(tenant), vec![change]).await?)
-    }
-
-    #[cfg(test)]
-    pub(crate) async fn raft(&self, tenant: TenantId) -> Result<crate::member::Raft, WriteError> {
-        self.opened(tenant).ok_or(WriteError::Closed)?.raft().await
     }
 
     fn forget(&self, tenant: TenantId, place: &Place) {
@@ -444,8 +443,16 @@ impl Host {
         }
     }
 
+    /// Lets go of the tenant's member if it is closed.
+    pub(crate) fn forget_closed(&self, tenant: TenantId) {
+        let mut places = self.places.lock();
+        if places.get(&tenant).and_then(|place| place.get()).is_some_and(|member| member.is_closed()) {
+            places.remove(&tenant);
+        }
+    }
+
     /// The tenant's member, if it was opened; it may have been closed since.
-    fn opened(&self, tenant: TenantId) -> Option<Arc<Member>> {
+    pub(crate) fn opened(&self, tenant: TenantId) -> Option<Arc<Member>> {
         self.places.lock().get(&tenant).and_then(|place| place.get()).cloned()
     }
 
@@ -501,7 +508,7 @@ async fn tend_round(host: Weak<Host>) {
 
 /// No timers in groups: cells watch each other, and a group that is alone needs no watching. Checkpoints are
 /// ours to trigger, since openraft counts entries and we count bytes.
-fn raft_configs() -> Result<RaftConfigs, HostError> {
+fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
     let config = |alone: bool| {
         let config = openraft::Config {
             cluster_name: "roadstead".to_owned(),
@@ -517,7 +524,7 @@ fn raft_configs() -> Result<RaftConfigs, HostError> {
             backoff: "20ms 50ms 100ms ...500ms".to_owned(),
             snapshot_policy: SnapshotPolicy::Never,
             // A replica that was away for a moment need not be sent everything.
-            max_in_snapshot_log_to_keep: if alone { 0 } else { 2_000 },
+            max_in_snapshot_log_to_keep: if alone { 0 } else { entries_kept },
             enable_leader_restore: Some(alone),
             api_channel_size: Some(4096),
             notification_channel_size: Some(1024),

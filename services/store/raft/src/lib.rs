@@ -11,21 +11,29 @@
 //! [`Host::join`]). Any replica takes reads and writes (`route`); cells watch one another instead of groups
 //! (`peers`), through the seam that carries their messages ([`Transport`], [`Host::receive`]).
 //!
-//! Not here: what the bytes mean, which tenants live on which cell, and (yet) changing a group's membership.
+//! Replicas come and go while it runs: [`Host::join_as_learner`], [`Group::set_voters`] (`membership`).
+//!
+//! Not here: what the bytes mean, and which tenants live on which cell.
 
+mod admission;
+pub mod blocking;
 mod checkpoint;
 mod codec;
+mod data_keys;
+mod election;
 mod error;
 mod group;
+mod hibernate;
 mod host;
 mod member;
+mod membership;
 mod message;
 mod network;
 mod note;
+mod offline;
 mod peers;
+mod reconfigure;
 mod replica;
-#[cfg(test)]
-mod replication;
 mod route;
 mod seal;
 mod storage;
@@ -36,6 +44,8 @@ mod vault;
 pub use error::{HostError, WriteError};
 pub use group::Group;
 pub use host::{Host, HostConfig};
+pub use membership::{Members, MembershipError, Roster};
+pub use offline::{Offline, OnDisk, Replayed};
 pub use seal::{Unwrapped, Vault};
 pub use transport::{Standing, Transport, TransportError};
 pub use vault::KeyFile;

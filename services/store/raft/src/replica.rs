@@ -7,15 +7,16 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use parking_lot::Mutex;
 use store_log::{GroupId, Log, Position};
 use store_mvcc::{Limits, Outcome, Rejected, Space, Term};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::checkpoint::{Checkpoint, Checkpoints};
+use crate::checkpoint::{self, Checkpoint, Checkpoints, Mode};
 use crate::codec;
 use crate::seal::{self, Seal};
 use crate::types::{Entry, Payload, ReplicaId, Reply, StoredMembership, Vote, log_id, position};
@@ -23,9 +24,10 @@ use crate::{HostError, note};
 
 /// Entries replayed at once; bounds memory, nothing else.
 const REPLAY_ENTRIES: u64 = 256;
-/// Log that may gather before a checkpoint is due: this much, or as much as the last checkpoint was long,
-/// whichever is more, so that the cost of checkpoints stays in proportion to what is written.
+/// Bytes of commands that may gather before a checkpoint is due: an eighth of the live data, within these bounds.
+/// Every checkpoint lists all keys, so large groups take fewer; and what it writes has to fit into the log's reserve.
 const CHECKPOINT_BYTES: u64 = 4 << 20;
+const CHECKPOINT_BYTES_AT_MOST: u64 = 12 << 20;
 /// The same in entries, however short they are: this many, or one for every four keys that there are.
 const CHECKPOINT_ENTRIES: u64 = 10_000;
 const KEYS_PER_ENTRY: u64 = 4;
@@ -52,6 +54,8 @@ pub(crate) struct Replica {
     /// Held while a checkpoint is written: there is one unfinished file per tenant. True once this replica
     /// is closed, and what is on disk no longer its to change.
     retired: Mutex<bool>,
+    /// Held while the data key is rotated.
+    pub(crate) rotating: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Default)]
@@ -131,6 +135,7 @@ impl Replica {
             reached: watch::Sender::new(0),
             outcomes: Mutex::default(),
             retired: Mutex::default(),
+            rotating: tokio::sync::Mutex::default(),
         }
     }
 
@@ -142,6 +147,8 @@ impl Replica {
         checkpoints: Checkpoints,
     ) -> Result<Replica, HostError> {
         let group = group_of(tenant);
+        // First: a damaged group may have lost its identity, and is not unknown for that.
+        log.state(group)?;
         let id = match log.note(group, note::IDENTITY) {
             Some(bytes) => note::decode_identity(&bytes).map_err(|error| HostError::Consensus {
                 tenant,
@@ -149,8 +156,7 @@ impl Replica {
             })?,
             None => return Err(HostError::Unknown(tenant)),
         };
-        let next_index = log.state(group)?.unwrap_or_default().next_index();
-        let seal = checkpoints.open_seal(tenant, next_index)?;
+        let seal = checkpoints.open_seal(tenant, &log)?;
         let mut replica = Replica::empty(tenant, id, limits, log, checkpoints, seal);
         if let Some(checkpoint) = replica.checkpoints.load(tenant, replica.seal.as_ref())? {
             let path = std::path::PathBuf::from(format!("{tenant}.checkpoint"));
@@ -160,9 +166,13 @@ impl Replica {
             let saved = Saved {
                 applied: checkpoint.applied,
                 membership: checkpoint.membership.clone(),
-                bytes: checkpoint.image.len() as u64,
+                bytes: replica.checkpoints.bytes(tenant),
             };
             let progress = replica.progress.get_mut();
+            if saved.bytes > checkpoint::WHOLE_UP_TO && !replica.checkpoints.is_incremental(tenant) {
+                // The next checkpoint has all of that to write, and had better do so while there is room.
+                progress.bytes_since = saved.bytes;
+            }
             progress.applied = Some(checkpoint.applied);
             progress.membership = checkpoint.membership;
             progress.checkpoint = Some(saved);
@@ -187,7 +197,7 @@ impl Replica {
         }
         let end = state.next_index();
         // A majority of one: with no other voter, what is durable is committed. The membership may change
-        // on the way, so it is asked again for every batch.
+        // on the way, so it is asked again after every entry that changes it.
         while next < end {
             let committed = if self.is_sole_voter() {
                 end
@@ -201,12 +211,15 @@ impl Replica {
                 break;
             }
             for record in self.log.read(self.group, next..to)? {
-                let (index, bytes) = (record.position.index, record.body.len() as u64);
+                let index = record.position.index;
                 let entry = codec::decode_record(self.seal.as_ref(), record).map_err(|error| {
                     HostError::Entry { tenant: self.tenant, index, reason: error.to_string() }
                 })?;
-                self.take(&mut self.progress.lock(), &entry, bytes);
+                self.take(&mut self.progress.lock(), &entry);
                 next = index + 1;
+                if matches!(entry.payload, Payload::Membership(_)) {
+                    break;
+                }
             }
         }
         Ok(())
@@ -231,11 +244,7 @@ impl Replica {
         if progress.applied.is_some_and(|applied| at.index <= applied.index) {
             return Ok(Reply(None));
         }
-        let bytes = match &entry.payload {
-            Payload::Normal(proposal) => proposal.encoded.len() as u64,
-            _ => 0,
-        };
-        let reply = self.take(&mut progress, entry, bytes);
+        let reply = self.take(&mut progress, entry);
         drop(progress);
         let mut recent = self.recent.lock();
         while recent.front().is_some_and(|first| first.log_id.index() <= at.index) {
@@ -250,13 +259,13 @@ impl Replica {
     /// Applies one of the first entries of a group that is being made.
     pub(crate) fn seed(&self, at: Position, payload: Payload) -> Result<(), Rejected> {
         let entry = Entry { log_id: log_id(at), payload };
-        match self.take(&mut self.progress.lock(), &entry, 0).0 {
+        match self.take(&mut self.progress.lock(), &entry).0 {
             Some(Err(rejected)) => Err(rejected),
             _ => Ok(()),
         }
     }
 
-    fn take(&self, progress: &mut Progress, entry: &Entry, bytes: u64) -> Reply {
+    fn take(&self, progress: &mut Progress, entry: &Entry) -> Reply {
         let at = position(&entry.log_id);
         let reply = match &entry.payload {
             Payload::Blank => None,
@@ -268,7 +277,9 @@ impl Replica {
         };
         progress.applied = Some(at);
         progress.entries_since += 1;
-        progress.bytes_since += bytes;
+        if let Payload::Normal(proposal) = &entry.payload {
+            progress.bytes_since += proposal.command.ops.iter().map(|op| op.weight() as u64).sum::<u64>();
+        }
         if let Some(outcome) = &reply {
             let mut outcomes = self.outcomes.lock();
             if outcomes.waiting > 0 {
@@ -286,6 +297,11 @@ impl Replica {
     pub(crate) fn expect(&self) -> Expecting<'_> {
         self.outcomes.lock().waiting += 1;
         Expecting(self)
+    }
+
+    /// Changes with every entry that is applied.
+    pub(crate) fn applications(&self) -> watch::Receiver<u64> {
+        self.reached.subscribe()
     }
 
     /// Waits until the entry at `index` is applied.
@@ -320,11 +336,15 @@ impl Replica {
         (progress.applied, progress.membership.clone())
     }
 
-    /// Whether this replica is a majority by itself.
+    /// Looks at the newest membership applied.
+    pub(crate) fn with_membership<T>(&self, look: impl FnOnce(&StoredMembership) -> T) -> T {
+        look(&self.progress.lock().membership)
+    }
+
+    /// Whether this replica is the whole group. With a learner it is not: the next entry may make that a voter, and
+    /// is not committed by being durable here.
     pub(crate) fn is_sole_voter(&self) -> bool {
-        let progress = self.progress.lock();
-        let mut voters = progress.membership.voter_ids();
-        voters.next() == Some(self.id) && voters.next().is_none()
+        self.with_membership(|stored| stored.membership().nodes().map(|(id, _)| *id).eq([self.id]))
     }
 
     pub(crate) fn vote(&self) -> io::Result<Option<Vote>> {
@@ -364,14 +384,13 @@ impl Replica {
     }
 
     /// Whether enough has been written since the last checkpoint; says yes once, until [`Replica::save`]
-    /// has been tried.
+    /// has been tried. Never on a full disk, where the host decides whose turn it is (`host::upkeep`).
     pub(crate) fn checkpoint_is_due(&self) -> bool {
         let mut progress = self.progress.lock();
-        let enough = CHECKPOINT_BYTES.max(progress.checkpoint.as_ref().map_or(0, |saved| saved.bytes));
-        let many = CHECKPOINT_ENTRIES.max(self.space.usage().keys / KEYS_PER_ENTRY);
-        let due = progress.bytes_since >= enough
-            || progress.entries_since >= many
-            || (!self.log.accepting() && self.holds_much_for_little(&progress));
+        let usage = self.space.usage();
+        let enough = (usage.bytes / 8).clamp(CHECKPOINT_BYTES, CHECKPOINT_BYTES_AT_MOST);
+        let many = CHECKPOINT_ENTRIES.max(usage.keys / KEYS_PER_ENTRY);
+        let due = (progress.bytes_since >= enough || progress.entries_since >= many) && self.log.accepting();
         if !due || progress.checkpointing || progress.not_before.is_some_and(|at| Instant::now() < at) {
             return false;
         }
@@ -379,11 +398,9 @@ impl Replica {
         true
     }
 
-    /// Whether a checkpoint frees much more of a full disk than it takes: after deletes, which are all that a full
-    /// disk lets through, the log and the last checkpoint hold what nobody has any more.
-    fn holds_much_for_little(&self, progress: &Progress) -> bool {
-        let held = progress.checkpoint.as_ref().map_or(0, |saved| saved.bytes) + progress.bytes_since;
-        progress.entries_since > 0 && held > 2 * self.space.usage().bytes
+    /// Bytes that the next checkpoint has to write at most, about.
+    pub(crate) fn unsaved_bytes(&self) -> u64 {
+        self.progress.lock().bytes_since
     }
 
     pub(crate) fn saved_checkpoint(&self) -> Option<Saved> {
@@ -392,6 +409,30 @@ impl Replica {
 
     /// Writes the state as it is now into a checkpoint. Blocks; durable when it returns.
     pub(crate) fn save(&self) -> io::Result<()> {
+        self.save_as(Mode::Incremental)
+    }
+
+    /// The checkpoint on the disk; one that has become unreadable is written anew from memory. Blocks.
+    pub(crate) fn read_checkpoint(&self) -> io::Result<Checkpoint> {
+        let read = || {
+            let loaded = self.on_disk(|| self.checkpoints.load(self.tenant, self.seal.as_ref()));
+            loaded.map_err(io::Error::other)?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
+        };
+        read().or_else(|error| {
+            self.save_as(Mode::Rewrite)?;
+            tracing::warn!(tenant = %self.tenant, %error, "the checkpoint was unreadable and is written anew");
+            read()
+        })
+    }
+
+    /// Runs `work` on the replica's files while nobody else does, unless they are no longer its own. Blocks.
+    pub(crate) fn on_disk<T>(&self, work: impl FnOnce() -> Result<T, HostError>) -> Result<T, HostError> {
+        let retired = self.retired.lock();
+        if *retired { Err(HostError::Closed) } else { work() }
+    }
+
+    /// [`Replica::save`], taking over from the last checkpoint as `mode` says.
+    pub(crate) fn save_as(&self, mode: Mode) -> io::Result<()> {
         let retired = self.retired.lock();
         if *retired {
             return Err(io::Error::other("the replica is closed"));
@@ -402,11 +443,18 @@ impl Replica {
             let (applied, image) = (progress.applied, self.space.image());
             (applied, progress.membership.clone(), image, progress.entries_since, progress.bytes_since)
         };
-        let (Some(applied), membership, image, entries, bytes) = captured else {
+        let (Some(applied), membership, mut image, entries, bytes) = captured else {
             return Err(io::Error::other("nothing is applied yet"));
         };
+        let disk_is_full = matches!(mode, Mode::Compact { .. });
+        if disk_is_full {
+            image.forget_history();
+        }
+        let save = || {
+            self.checkpoints.save_image(self.seal.as_ref(), self.tenant, applied, &membership, &image, mode)
+        };
         let saved =
-            self.checkpoints.save_image(self.seal.as_ref(), self.tenant, applied, &membership, &image);
+            save().or_else(|error| if disk_is_full { self.log.with_reserve(save) } else { Err(error) });
         let mut progress = self.progress.lock();
         progress.checkpointing = false;
         let image_bytes = match saved {
@@ -416,8 +464,7 @@ impl Replica {
                 return Err(error);
             }
         };
-        // On a full disk even a short log makes one due.
-        progress.not_before = (!self.log.accepting()).then(|| Instant::now() + CHECKPOINT_RETRY);
+        progress.not_before = None;
         progress.entries_since = progress.entries_since.saturating_sub(entries);
         progress.bytes_since = progress.bytes_since.saturating_sub(bytes);
         progress.checkpoint = Some(Saved { applied, membership, bytes: image_bytes });
@@ -439,17 +486,20 @@ impl Replica {
         if progress.generation != generation {
             return Err(io::Error::other("this opening of the group has ended"));
         }
-        self.checkpoints.save(self.seal.as_ref(), self.tenant, checkpoint)?;
+        let save = || self.checkpoints.save(self.seal.as_ref(), self.tenant, checkpoint);
+        save()
+            .or_else(|error| if self.log.accepting() { Err(error) } else { self.log.with_reserve(save) })?;
         self.space.install(&checkpoint.image).map_err(io::Error::other)?;
         progress.applied = Some(checkpoint.applied);
         progress.membership = checkpoint.membership.clone();
         progress.checkpoint = Some(Saved {
             applied: checkpoint.applied,
             membership: checkpoint.membership.clone(),
-            bytes: checkpoint.image.len() as u64,
+            bytes: self.checkpoints.bytes(self.tenant),
         });
         progress.entries_since = 0;
-        progress.bytes_since = 0;
+        // It is one file, which the next checkpoint cannot build on.
+        progress.bytes_since = checkpoint.image.len() as u64;
         self.reached.send_replace(checkpoint.applied.index + 1);
         Ok(())
     }

@@ -149,11 +149,7 @@ impl Parcel {
     pub(crate) fn open(self) -> io::Result<Checkpoint> {
         match self {
             Parcel::Received(checkpoint) => Ok(*checkpoint),
-            Parcel::Stored(replica) => replica
-                .checkpoints
-                .load(replica.tenant, replica.seal.as_ref())
-                .map_err(io::Error::other)?
-                .ok_or_else(|| io::ErrorKind::NotFound.into()),
+            Parcel::Stored(replica) => replica.read_checkpoint(),
         }
     }
 }
@@ -251,6 +247,8 @@ pub(crate) async fn save(replica: &Arc<Replica>) -> io::Result<()> {
     blocking(move || replica.save()).await
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    crate::blocking::spawn(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }

@@ -1,8 +1,8 @@
 //! The provider's key in a file.
 //!
 //! One key a line, 64 hexadecimal digits each. The first wraps; the others are there for what they wrapped, which
-//! is wrapped anew when its cluster is next opened. To replace a key: write the new one above it, restart, and
-//! take the old one out once every cluster has been opened.
+//! is wrapped anew when its cluster is next opened. To replace a key: write the new one above it, have all data
+//! keys wrapped anew ([`crate::Host::rewrap_key`]), and take the old one out.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -11,17 +11,19 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base_ids::TenantId;
+use parking_lot::RwLock;
 
 use crate::{Unwrapped, Vault};
 
+/// A [`Vault`] whose keys are in a file.
 pub struct KeyFile {
     path: PathBuf,
-    keys: Vec<RandomizedNonceKey>,
+    keys: RwLock<Vec<RandomizedNonceKey>>,
 }
 
 impl std::fmt::Debug for KeyFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "KeyFile({}, {} keys)", self.path.display(), self.keys.len())
+        write!(f, "KeyFile({}, {} keys)", self.path.display(), self.keys.read().len())
     }
 }
 
@@ -39,7 +41,7 @@ impl KeyFile {
         if keys.is_empty() {
             return Err(wrong(0));
         }
-        Ok(KeyFile { path: path.to_owned(), keys })
+        Ok(KeyFile { path: path.to_owned(), keys: RwLock::new(keys) })
     }
 
     /// Makes the file with a new key in it, durable when this returns. One that is there is never replaced.
@@ -63,21 +65,38 @@ impl KeyFile {
 impl Vault for KeyFile {
     fn wrap(&self, tenant: TenantId, key: &[u8]) -> io::Result<Vec<u8>> {
         let mut wrapped = key.to_vec();
-        let nonce =
-            self.keys[0].seal_in_place_append_tag(Aad::from(tenant.as_uuid().as_bytes()), &mut wrapped);
+        let nonce = self.keys.read()[0]
+            .seal_in_place_append_tag(Aad::from(tenant.as_uuid().as_bytes()), &mut wrapped);
         let nonce = nonce.map_err(|_| io::Error::other("no random numbers"))?;
         wrapped.extend_from_slice(nonce.as_ref());
         Ok(wrapped)
     }
 
     fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<Unwrapped> {
+        self.unwrap_as_read(tenant, wrapped).or_else(|unknown| {
+            // Somebody may have put the key into the file since; if it cannot be read, they have not.
+            self.refresh().map_err(|_| unknown)?;
+            self.unwrap_as_read(tenant, wrapped)
+        })
+    }
+
+    fn refresh(&self) -> io::Result<()> {
+        let named =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", self.path.display()));
+        *self.keys.write() = KeyFile::read(&self.path).map_err(named)?.keys.into_inner();
+        Ok(())
+    }
+}
+
+impl KeyFile {
+    fn unwrap_as_read(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<Unwrapped> {
         let unknown = || {
             let text = format!("the data key is wrapped by a key that is not in {}", self.path.display());
             io::Error::new(io::ErrorKind::PermissionDenied, text)
         };
         let (sealed, nonce) =
             wrapped.split_at_checked(wrapped.len().wrapping_sub(NONCE_LEN)).ok_or_else(unknown)?;
-        for (place, key) in self.keys.iter().enumerate() {
+        for (place, key) in self.keys.read().iter().enumerate() {
             let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| unknown())?;
             let mut bytes = sealed.to_vec();
             if let Ok(opened) = key.open_in_place(nonce, Aad::from(tenant.as_uuid().as_bytes()), &mut bytes) {

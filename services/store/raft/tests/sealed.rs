@@ -81,10 +81,7 @@ async fn nothing_is_read_without_the_key() {
             let host =
                 Host::open(&store, config(wrong.as_deref())).await.expect("the host itself needs no key");
             let error = keys(&host, tenant).await.expect_err("another key, or none");
-            match wrong {
-                Some(_) => assert!(matches!(error, HostError::Key { .. }), "{error:?}"),
-                None => assert!(error.to_string().contains("checkpoint"), "{error:?}"),
-            }
+            assert!(matches!(error, HostError::Key { .. }), "{error:?}");
             host.close().await;
         }
     }

@@ -1,0 +1,250 @@
+//! Checkpoints and data keys, on a disk that fills up, loses files and loses power.
+
+#[allow(dead_code)]
+#[path = "../cells/mod.rs"]
+mod cells;
+mod small;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use base_ids::{CellId, TenantId};
+use store_log::Files;
+use store_log::memory::Crash;
+use store_mvcc::{Command, Expect, Key, Op, Value};
+use store_raft::{Group, Host, HostConfig, HostError, WriteError};
+
+use crate::small::{Disk, bytes_in};
+
+const TENANT: u128 = 7;
+/// Just short of what is compressed.
+const VALUE_BYTES: u64 = 8000;
+
+fn tenant() -> TenantId {
+    TenantId::from_uuid(uuid::Uuid::from_u128(TENANT))
+}
+
+async fn boot(disk: &Disk) -> Arc<Host> {
+    let mut config = HostConfig::new(CellId::from_uuid(uuid::Uuid::nil()));
+    config.log.segment_bytes = 2 << 20;
+    config.limits.ring_bytes = 100 << 10;
+    config.vault = Some(cells::vault());
+    let [log, checkpoints] = disk.folders();
+    Host::open_on(log, checkpoints, config).await.expect("the host opens")
+}
+
+async fn with_values(count: u64) -> (Disk, Arc<Host>, Group) {
+    let disk = Disk::default();
+    let host = boot(&disk).await;
+    let group = host.create(tenant(), Command::default()).await.expect("create");
+    write(&group, (0..count).map(put)).await.expect("written");
+    host.checkpoint(tenant()).await.expect("a checkpoint");
+    (disk, host, group)
+}
+
+fn put(number: u64) -> Op {
+    let mut body = vec![0; VALUE_BYTES as usize];
+    aws_lc_rs::rand::fill(&mut body).expect("random numbers");
+    let (key, value) =
+        (Key::new("things", number.to_string()), Value { body: body.into(), stamp: "s".into() });
+    Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }
+}
+
+fn delete(number: u64) -> Op {
+    Op::Delete { key: Key::new("things", number.to_string()), expect: Expect::Any }
+}
+
+async fn write(group: &Group, ops: impl IntoIterator<Item = Op>) -> Result<(), WriteError> {
+    for some in Vec::from_iter(ops).chunks(16) {
+        let writes =
+            some.iter().map(|op| group.write(Command { ops: vec![op.clone()], ..Command::default() }));
+        futures::future::join_all(writes).await.into_iter().try_for_each(|written| written.map(drop))?;
+    }
+    Ok(())
+}
+
+/// Entries, revisions and history.
+fn content(group: &Group) -> u32 {
+    crc32fast::hash(&group.space().image().encode())
+}
+
+async fn after_power_loss(disk: &Disk) -> Result<Group, HostError> {
+    boot(&disk.crash()).await.open_group(tenant()).await
+}
+
+fn files_ending(disk: &Disk, ending: &str) -> Vec<String> {
+    disk.checkpoints.list().expect("a list").into_iter().filter(|name| name.ends_with(ending)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkpoint_writes_what_changed_and_holds_what_lives() {
+    let (disk, host, group) = with_values(500).await;
+    disk.meter.lock().checkpoint_bytes_written = 0;
+    write(&group, [put(3), put(400), put(500), delete(7)]).await.expect("written");
+    host.checkpoint(tenant()).await.expect("a checkpoint");
+    let written = disk.meter.lock().checkpoint_bytes_written;
+    assert!(written < 5 * VALUE_BYTES, "{written} bytes for three values of 500");
+    // History of several times the live data, with survivors in every part; then back to a single file.
+    for round in 0..7 {
+        let touched = (0..500).filter(|number| number % 10 > round);
+        let ops: Vec<Op> =
+            if round < 6 { touched.map(put).collect() } else { (50..500).map(delete).collect() };
+        write(&group, ops).await.expect("written");
+        host.checkpoint(tenant()).await.expect("a checkpoint");
+        let (held, live) =
+            (bytes_in(&disk.checkpoints) + host.log_stats().live_bytes, group.space().usage().bytes);
+        assert!(held < 2 * live, "round {round}: a restart reads {held} bytes for {live}");
+        assert_eq!(content(&after_power_loss(&disk).await.expect("whole")), content(&group), "round {round}");
+    }
+    assert_eq!(files_ending(&disk, ".part").len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn power_may_be_lost_at_any_step_of_a_checkpoint_or_a_rotation() {
+    let (before, _host, group) = with_values(140).await;
+    write(&group, (0..20).map(put)).await.expect("written");
+    for step in 0.. {
+        let disk = before.crash();
+        let host = boot(&disk).await;
+        host.open_group(tenant()).await.expect("whole");
+        disk.meter.lock().steps_left = Some(step);
+        let finished = host.checkpoint(tenant()).await.is_ok() && host.rotate_key(tenant()).await.is_ok();
+        let disk = disk.crash();
+        host.close().await;
+        let host = boot(&disk).await;
+        assert_eq!(content(&host.open_group(tenant()).await.expect("whole")), content(&group), "step {step}");
+        host.rotate_key(tenant()).await.expect("the next rotation");
+        assert_eq!(files_ending(&disk, "").len(), 3, "step {step}: key, manifest and one part");
+        host.delete(tenant()).await.expect("deleted");
+        assert_eq!(files_ending(&disk, "").len(), 0, "step {step}");
+        if finished {
+            assert!(step > 20, "only {step} steps were tried");
+            return;
+        }
+    }
+}
+
+/// Twice, since the first time must leave a way out of the second; with more live data than the reserve holds.
+#[tokio::test(flavor = "multi_thread")]
+async fn deletes_make_room_on_a_disk_without_a_free_byte() {
+    let (mut disk, mut host, mut group) = with_values(1000).await;
+    let mut next = 1000;
+    for round in 0..2 {
+        let first = next;
+        disk.fill();
+        let refused = loop {
+            next += 16;
+            if let Err(error) = write(&group, (next - 16..next).map(put)).await {
+                break error;
+            }
+        };
+        assert!(matches!(refused, WriteError::NoSpace), "{refused:?}");
+        disk = disk.crash();
+        host.close().await;
+        disk.fill();
+        host = boot(&disk).await;
+        group = host.open_group(tenant()).await.expect("it opens on a full disk");
+        let doomed = (first..next).chain((0..1000).filter(|number| number % 3 == round));
+        write(&group, doomed.map(delete)).await.expect("deletes go on");
+        let started = Instant::now();
+        while let Err(error) = write(&group, [put(2)]).await {
+            assert!(
+                started.elapsed() < Duration::from_secs(60),
+                "round {round}: {error}, {:?}",
+                host.log_stats()
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+    let found = after_power_loss(&disk).await.expect("whole");
+    assert_eq!((found.space().usage().keys, found.space().revision()), (333, group.space().revision()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_or_altered_part_is_named_and_a_running_replica_writes_it_again() {
+    let (disk, host, group) = with_values(140).await;
+    let part = files_ending(&disk, ".part").remove(0);
+    let altered = disk.crash();
+    altered.checkpoints.corrupt(&part, |bytes| bytes[999] ^= 1);
+    disk.checkpoints.remove(&part).expect("removed");
+    for disk in [&altered, &disk] {
+        let error = after_power_loss(disk).await.expect_err("damage");
+        assert!(error.to_string().contains(&part), "{error}");
+    }
+    write(&group, [put(0)]).await.expect("written");
+    host.checkpoint(tenant()).await.expect("a checkpoint");
+    assert_eq!(content(&after_power_loss(&disk).await.expect("mended")), content(&group));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_data_key_is_named_and_no_other_takes_its_place() {
+    for with_checkpoint in [false, true] {
+        let disk = Disk::default();
+        let host = boot(&disk).await;
+        host.create(tenant(), cells::create("a")).await.expect("create");
+        if with_checkpoint {
+            host.rotate_key(tenant()).await.expect("a checkpoint, and an empty log");
+        }
+        disk.checkpoints.remove(&files_ending(&disk, ".key")[0]).expect("removed");
+        let found = disk.crash();
+        let error = boot(&found).await.open_group(tenant()).await.expect_err("no key");
+        assert!(matches!(error, HostError::DataKey { .. }), "{error:?}");
+        assert_eq!(files_ending(&found, ".key").len(), 0);
+        assert!(host.rewrap_key(tenant()).await.expect("the running host has it in memory"));
+        after_power_loss(&disk).await.expect("mended");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retired_data_key_opens_nothing() {
+    let (disk, host, _group) = with_values(140).await;
+    let name = files_ending(&disk, ".key").remove(0);
+    let old = disk.checkpoints.content(&name).expect("a key");
+    host.rotate_key(tenant()).await.expect("rotated");
+    assert_eq!(disk.checkpoints.content(&name).expect("a key").len(), old.len(), "one key is left");
+    disk.checkpoints.corrupt(&name, |bytes| *bytes = old);
+    let error = after_power_loss(&disk).await.expect_err("the old key");
+    assert!(format!("{error:?}").contains("another key sealed"), "{error:?}");
+}
+
+/// The replica that was away meanwhile finds the log purged, and is sent a checkpoint that lies in parts.
+#[tokio::test(flavor = "multi_thread")]
+async fn data_keys_are_rotated_under_load() {
+    let mut cells = cells::Cells::start(|_| {}).await;
+    let leader = cells.leader(&[0, 1, 2]).await;
+    let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
+    let group = cells.group(leader).await;
+    write(&group, (0..140).map(put)).await.expect("written");
+    cells.kill(away, Crash::Lost).await;
+    let done = AtomicBool::new(false);
+    let load = async {
+        let mut next = 140;
+        while !done.load(Ordering::Relaxed) {
+            write(&group, (next..next + 4).map(put)).await.expect("no write fails");
+            next += 4;
+        }
+        next
+    };
+    let rotate = async {
+        for place in [leader, follower, leader, follower] {
+            cells.host(place).rotate_key(cells.tenant).await.expect("rotated");
+        }
+        done.store(true, Ordering::Relaxed);
+    };
+    let (written, ()) = tokio::join!(load, rotate);
+    for place in [leader, follower] {
+        cells.kill(place, Crash::Lost).await;
+    }
+    for place in 0..3 {
+        cells.boot(place).await;
+    }
+    let started = Instant::now();
+    for place in 0..3 {
+        while cells.group(place).await.space().usage().keys != written {
+            assert!(started.elapsed() < Duration::from_secs(60), "replica {place} lacks writes");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    cells.close().await;
+}
