@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use crate::WriteError;
 use crate::member::Member;
+use crate::membership::{Members, MembershipError};
 
 /// Entries that one round of [`Group::delete_expired`] deletes at most, so that a burst of expiring
 /// Events does not become one huge log entry. The next round takes the rest.
@@ -32,8 +33,13 @@ impl Group {
     ///
     /// For tests of upper planes. It keeps the contract of a real one: same errors, revisions, watches.
     pub fn in_memory(limits: Limits) -> Group {
+        Group::in_memory_with(Space::new(limits))
+    }
+
+    /// [`Group::in_memory`] over a key space that holds something already.
+    pub fn in_memory_with(space: Space) -> Group {
         let (leadership, _) = watch::channel(Some(InMemory::TERM));
-        let memory = InMemory { space: Arc::new(Space::new(limits)), leadership, closed: Mutex::new(false) };
+        let memory = InMemory { space: Arc::new(space), leadership, closed: Mutex::new(false) };
         Group { backing: Backing::Memory(Arc::new(memory)) }
     }
 
@@ -79,6 +85,14 @@ impl Group {
         }
     }
 
+    /// Changes whenever anything is applied, in whatever collection; `None` for a group in memory.
+    pub fn applied(&self) -> Option<watch::Receiver<u64>> {
+        match &self.backing {
+            Backing::Memory(_) => None,
+            Backing::Member(member) => Some(member.replica.applications()),
+        }
+    }
+
     /// The cell whose replica leads, as far as this one knows, and in which term.
     pub fn leader(&self) -> Option<(CellId, Term)> {
         match &self.backing {
@@ -87,11 +101,45 @@ impl Group {
         }
     }
 
-    /// Cells with a voting replica, this one's among them.
+    /// Cells with a replica, this one's among them, and those on the roster that have none yet.
     pub fn cells(&self) -> Vec<CellId> {
         match &self.backing {
             Backing::Memory(_) => Vec::new(),
             Backing::Member(member) => member.cells(),
+        }
+    }
+
+    /// Voters and learners, as far as this replica has applied the log.
+    pub fn membership(&self) -> Members {
+        self.consensus().map(Member::members).unwrap_or_default()
+    }
+
+    /// Makes the replicas on `cells` the voters, by joint consensus, once the new ones have caught up. The others stay
+    /// as learners; a leader among those hands over. Raises the version even if the voters are the same.
+    ///
+    /// # Errors
+    /// Only the leader does it, only one change at a time, and only while the membership is at `version`.
+    pub async fn set_voters(&self, version: u64, cells: &[CellId]) -> Result<(), MembershipError> {
+        self.consensus()?.set_voters(version, cells).await
+    }
+
+    /// Removes the learners that are on none of the cells in `keep`, for ever. Errors as [`Group::set_voters`].
+    pub async fn remove_learners(&self, version: u64, keep: &[CellId]) -> Result<(), MembershipError> {
+        self.consensus()?.remove_learners(version, keep).await
+    }
+
+    /// Has the voter on the cell `to` lead instead of this one; writes wait meanwhile.
+    ///
+    /// # Errors
+    /// If it is away or lags, nothing changes; if it fails to take over, the group has an election.
+    pub async fn transfer_leadership(&self, to: CellId) -> Result<(), MembershipError> {
+        self.consensus()?.transfer_leadership(to).await
+    }
+
+    fn consensus(&self) -> Result<&Member, MembershipError> {
+        match &self.backing {
+            Backing::Member(member) => Ok(member),
+            Backing::Memory(_) => Err(MembershipError::NotLeader),
         }
     }
 

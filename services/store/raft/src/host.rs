@@ -368,7 +368,8 @@ impl Host {
     pub async fn delete(&self, tenant: TenantId) -> Result<(), HostError> {
         let (known, place) = {
             let mut places = self.places.lock();
-            let known = places.contains_key(&tenant) || self.log.state(group_of(tenant))?.is_some();
+            // A damaged one too: this is the only way to be rid of it.
+            let known = places.contains_key(&tenant) || !matches!(self.log.state(group_of(tenant)), Ok(None));
             // Taken even by one that was never opened: a message that comes now finds the closed member.
             (known, places.entry(tenant).or_default().clone())
         };

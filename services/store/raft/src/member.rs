@@ -11,17 +11,20 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
 use store_mvcc::{Space, Term};
 use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::time::Instant;
 
-use crate::message::{Request, Response};
+use crate::membership::Directory;
+use crate::message::{Address, Request, Response};
 use crate::network::Network;
 use crate::peers::{Beliefs, Reign, Step, View};
+use crate::reconfigure::until;
 use crate::replica::Replica;
 use crate::route::{ReadGate, Receiving};
 use crate::storage::{self, LogStore, Machine};
@@ -33,8 +36,6 @@ use crate::{HostError, WriteError};
 const RETRY_AFTER_MS: u64 = 1000;
 /// Index of a group's first command: a membership and a leader's blank entry come before it.
 pub(crate) const FIRST_COMMAND: u64 = 2;
-/// How long a leader that stops waits for another to take over. The others notice its absence anyway.
-const HANDOVER_PATIENCE: Duration = Duration::from_millis(500);
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 
 pub(crate) type Raft = openraft::Raft<Types, Machine>;
@@ -76,6 +77,9 @@ pub(crate) struct Common {
     /// Bytes of commands in flight in the whole host, in units of [`WEIGHT_UNIT`].
     pub(crate) in_flight: Arc<Semaphore>,
     pub(crate) awake: Arc<Awake>,
+    pub(crate) directory: Arc<Directory>,
+    /// Places in the batch of elections.
+    pub(crate) elections: Arc<Semaphore>,
 }
 
 pub(crate) struct Member {
@@ -84,6 +88,12 @@ pub(crate) struct Member {
     awake: Arc<Awake>,
     pub(crate) transport: Option<Arc<dyn Transport>>,
     pub(crate) in_flight: Arc<Semaphore>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) elections: Arc<Semaphore>,
+    /// Held while this replica stands for election, or waits to.
+    pub(crate) campaigning: Mutex<()>,
+    /// Held while it changes the group's members or hands leadership over.
+    pub(crate) changing: Mutex<()>,
     open: RwLock<Option<Arc<Open>>>,
     /// Held while Raft is being opened or closed.
     door: Mutex<()>,
@@ -129,7 +139,7 @@ impl Drop for Use {
 
 impl Member {
     pub(crate) fn new(replica: Replica, common: Common, founder: bool) -> Result<Member, HostError> {
-        let Common { raft_configs, transport, in_flight, awake } = common;
+        let Common { raft_configs, transport, in_flight, directory, elections, awake } = common;
         let tenant = replica.tenant;
         let unreadable = |error: std::io::Error| HostError::Consensus { tenant, reason: error.to_string() };
         let vote = replica.vote().map_err(unreadable)?;
@@ -144,6 +154,10 @@ impl Member {
             awake,
             transport,
             in_flight,
+            directory,
+            elections,
+            campaigning: Mutex::new(()),
+            changing: Mutex::new(()),
             open: RwLock::new(None),
             door: Mutex::new(()),
             closed: AtomicBool::new(false),
@@ -185,6 +199,10 @@ impl Member {
             // Some of the log is kept for replicas that lag a little.
             return Ok(());
         }
+        // A Raft that was opened among peers would keep some for them.
+        let raft = &using.0.raft;
+        until(raft, CHECKPOINT_TIMEOUT, |now| now.snapshot.map(|id| id.index()) >= index).await;
+        raft.trigger().purge_log(index.unwrap_or(0)).await.map_err(|fatal| unavailable(fatal.to_string()))?;
         let wait = using.0.raft.wait(Some(CHECKPOINT_TIMEOUT));
         let purged =
             wait.metrics(|metrics| metrics.purged.map(|id| id.index()) >= index, "checkpoint and purge");
@@ -211,6 +229,9 @@ impl Member {
             tenant: self.tenant(),
             transport: self.transport.clone(),
             beliefs: self.beliefs.clone(),
+            me: self.replica.id,
+            directory: self.directory.clone(),
+            acknowledged: HashMap::new(),
         };
         // Taken only once: after a second opening the group may have had other leaders.
         let leads_on = self.founder.swap(false, Ordering::AcqRel) || self.replica.is_sole_voter();
@@ -281,22 +302,18 @@ impl Member {
         if self.replica.checkpoint_is_due() {
             tokio::spawn(checkpoint_aside(self.replica.clone(), Use::new(&using.0)));
         }
-        if self.replica.is_sole_voter() {
+        let leads = self.leadership.borrow().is_some();
+        if (leads && self.replica.is_sole_voter()) || self.is_ousted() {
             return;
+        }
+        if leads {
+            self.settle(&using.0.raft);
         }
         self.give_up_overdue(now);
         let view = self.view(&using.0.raft);
         match self.beliefs.step(view, now) {
             Step::Nothing => {}
-            Step::Campaign => {
-                let tenant = self.tenant();
-                tracing::debug!(%tenant, me = view.me, leader = ?view.leader, "standing for election");
-                tokio::spawn(async move {
-                    if let Err(fatal) = using.0.raft.trigger().elect(true).await {
-                        tracing::warn!(%tenant, %fatal, "cannot stand for election");
-                    }
-                });
-            }
+            Step::Campaign => drop(tokio::spawn(self.clone().campaign(using))),
             Step::Probe => {
                 let member = self.clone();
                 tokio::spawn(async move {
@@ -331,9 +348,9 @@ impl Member {
 
     /// Whether enough of the other replicas' cells are there to commit anything.
     pub(crate) fn has_quorum(&self) -> bool {
-        let peers = self.replica.peers();
-        let up = peers.iter().filter(|(peer, _)| matches!(self.standing(*peer), Standing::Up { .. })).count();
-        (up + 1) * 2 > peers.len() + 1
+        let configs = self.replica.with_membership(|stored| stored.membership().get_joint_config().clone());
+        let is_there = |id: &&ReplicaId| **id == self.replica.id || self.standing(**id) != Standing::Down;
+        configs.iter().all(|voters| voters.iter().filter(is_there).count() * 2 > voters.len())
     }
 
     /// Sends a request to another replica, and learns from the answer whether it leads.
@@ -343,13 +360,18 @@ impl Member {
         };
         let reign = self.reign().filter(|(_, leader)| *leader == replica);
         let is_question = matches!(request, Request::ReadIndex);
-        let answer = match transport.call(cell, self.tenant(), request.encode()).await {
+        let address = Address { from: self.replica.id, to: replica };
+        let answer = match transport.call(cell, self.tenant(), request.encode(address)).await {
             Ok(answer) => Response::decode(&answer).map_err(|error| Unanswered::Lost(error.to_string()))?,
             Err(crate::TransportError::Unreachable { .. }) => return Err(Unanswered::NotSent),
             Err(broken @ crate::TransportError::Broken { .. }) => {
                 return Err(Unanswered::Lost(broken.to_string()));
             }
         };
+        if let Response::Ousted { reason } = &answer {
+            self.directory.oust(self.tenant(), self.replica.id, reason);
+            return Ok(Response::NotLeader);
+        }
         if let Some(reign) = reign {
             match &answer {
                 Response::ReadAt { .. } | Response::Written { .. } => self.beliefs.heard(reign),
@@ -378,38 +400,24 @@ impl Member {
     }
 
     pub(crate) fn cells(&self) -> Vec<CellId> {
-        let me = self.replica.seat(self.replica.id);
-        me.into_iter().chain(self.replica.peers().into_iter().map(|(_, cell)| cell)).collect()
+        let (members, roster) = (self.members(), self.directory.roster(self.tenant()));
+        let mut cells = [members.voters, members.learners, roster.staying, roster.leaving].concat();
+        cells.sort_unstable();
+        cells.dedup();
+        cells
     }
 
     /// Asks a peer that is there to lead in this replica's place, if it leads.
     async fn hand_over(&self) {
         let Some(open) = self.open.read().clone() else { return };
-        let view = self.view(&open.raft);
-        if self.replica.is_sole_voter() || view.leader.is_none_or(|(_, leader)| leader != view.me) {
-            return;
-        }
-        let matched = |replica: ReplicaId| {
-            let metrics = open.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.replication.as_ref().and_then(|all| all.get(&replica).cloned().flatten())
-        };
-        let peers = self.replica.peers().into_iter().map(|(peer, _)| peer);
-        let there = peers.filter(|peer| matches!(self.standing(*peer), Standing::Up { .. }));
-        let Some(next) = there.max_by_key(|peer| matched(*peer)) else { return };
-        let mut metrics = open.raft.metrics();
-        if open.raft.trigger().transfer_leader(next).await.is_err() {
-            return;
-        }
-        let handed_over = async {
-            while metrics.borrow_watched().state.is_leader() {
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
         // In vain is no harm: the others will find the cell gone.
-        let _ = tokio::time::timeout(HANDOVER_PATIENCE, handed_over).await;
+        let _ = self.transfer(&open.raft, None).await;
+    }
+
+    /// As [`Member::close`], without a word to the other replicas.
+    pub(crate) async fn close_silently(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.close().await;
     }
 
     pub(crate) async fn close(&self) {
@@ -421,7 +429,7 @@ impl Member {
         let taken = self.open.write().take();
         self.shut(taken).await;
         let replica = self.replica.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || replica.retire()).await {
+        if let Err(error) = crate::blocking::spawn(move || replica.retire()).await {
             tracing::error!(tenant = %self.tenant(), %error, "a checkpoint may still be in the making");
         }
         self.replica.space.close();
@@ -434,11 +442,6 @@ impl Member {
         if let Err(error) = open.raft.shutdown().await {
             tracing::error!(tenant = %self.tenant(), %error, "Raft did not stop cleanly");
         }
-    }
-
-    #[cfg(test)]
-    pub(crate) async fn raft(&self) -> Result<Raft, WriteError> {
-        Ok(self.open().await?.0.raft.clone())
     }
 
     /// The disk has failed: nothing can be acknowledged any more, so nobody leads here.
@@ -471,8 +474,8 @@ async fn follow_leadership(
             let leads = now.state.is_leader() && caught_up == Some(now.current_term);
             (leads.then_some(Term(now.current_term)), now.running_state.is_ok())
         };
-        // Without peers nobody else can lead; see `Member::new`.
-        if !replica.is_sole_voter() && replica.generation() == generation {
+        // Without peers leadership can be won, by the last one of a group that shrank, and never lost.
+        if (!replica.is_sole_voter() || (running && leads.is_some())) && replica.generation() == generation {
             let said = if running { leads } else { None };
             leadership.send_if_modified(|term| std::mem::replace(term, said) != said);
         }

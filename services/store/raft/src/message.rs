@@ -8,10 +8,33 @@ use store_log::Position;
 use store_mvcc::{DecodeError, Reader, Writer};
 
 use crate::codec;
-use crate::types::{LogId, Types, Vote, log_id, position};
+use crate::types::{LogId, ReplicaId, Types, Vote, log_id, position};
 
 /// 2: snapshots travel in parts, pre-votes say what is known of the leader, clients' requests are forwarded.
-const FORMAT: u8 = 2;
+/// 3: requests name the replicas that they are from and for; cells join.
+const FORMAT: u8 = 3;
+
+/// Between which replicas a request goes. The cells alone would not tell a rebuilt replica from the lost one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Address {
+    pub(crate) from: ReplicaId,
+    pub(crate) to: ReplicaId,
+}
+
+impl Address {
+    /// From a cell that has no replica yet, to whichever is there.
+    pub(crate) const OUTSIDE: Address = Address { from: 0, to: 0 };
+}
+
+/// How a group stands, as one replica sees it.
+pub(crate) struct Description {
+    pub(crate) epoch: u64,
+    /// Of its membership.
+    pub(crate) version: u64,
+    pub(crate) leads: bool,
+    /// A founding replica on the cell that asks may have taken part already.
+    pub(crate) founded: bool,
+}
 
 pub(crate) enum Request {
     Append(AppendEntriesRequest<Types>),
@@ -38,6 +61,15 @@ pub(crate) enum Request {
     },
     /// Up to where a linearizable read must have applied.
     ReadIndex,
+    Describe,
+    /// To be admitted as a learner. Taken once, since taking it raises the membership's version.
+    Join {
+        version: u64,
+    },
+    /// From the leader: the replica lacks the entry at `index`, which it has acknowledged.
+    Reverted {
+        index: u64,
+    },
 }
 
 pub(crate) enum Response {
@@ -63,6 +95,15 @@ pub(crate) enum Response {
     NotLeader,
     /// Nothing happened: the disk there is full.
     NoSpace,
+    Described(Description),
+    /// The admission is committed.
+    Admitted {
+        number: ReplicaId,
+    },
+    /// Who asked is no member, and never will be again.
+    Ousted {
+        reason: String,
+    },
     /// The replica could not answer.
     Failed {
         reason: String,
@@ -70,9 +111,11 @@ pub(crate) enum Response {
 }
 
 impl Request {
-    pub(crate) fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self, address: Address) -> Bytes {
         let mut to = Writer::default();
         to.byte(FORMAT);
+        to.number(address.from);
+        to.number(address.to);
         match self {
             Request::Append(append) => {
                 to.byte(1);
@@ -107,6 +150,15 @@ impl Request {
                 to.bytes(entry);
             }
             Request::ReadIndex => to.byte(7),
+            Request::Describe => to.byte(8),
+            Request::Join { version } => {
+                to.byte(9);
+                to.number(*version);
+            }
+            Request::Reverted { index } => {
+                to.byte(10);
+                to.number(*index);
+            }
             Request::Transfer(transfer) => {
                 to.byte(5);
                 write_vote(&mut to, transfer.from_leader());
@@ -117,9 +169,10 @@ impl Request {
         to.finish().into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Request, DecodeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Address, Request), DecodeError> {
         let mut from = Reader::new(bytes);
         from.version(FORMAT)?;
+        let address = Address { from: from.number()?, to: from.number()? };
         let request = match from.byte()? {
             1 => {
                 let vote = read_vote(&mut from)?;
@@ -144,6 +197,9 @@ impl Request {
             },
             6 => Request::Write { entry: from.bytes()? },
             7 => Request::ReadIndex,
+            8 => Request::Describe,
+            9 => Request::Join { version: from.number()? },
+            10 => Request::Reverted { index: from.number()? },
             5 => {
                 let (vote, to) = (read_vote(&mut from)?, from.number()?);
                 Request::Transfer(TransferLeaderRequest::new(vote, to, read_log_id(&mut from)?))
@@ -151,7 +207,7 @@ impl Request {
             _ => return Err(from.invalid("kind of request")),
         };
         from.end()?;
-        Ok(request)
+        Ok((address, request))
     }
 }
 
@@ -199,6 +255,21 @@ impl Response {
             }
             Response::NotLeader => to.byte(12),
             Response::NoSpace => to.byte(13),
+            Response::Described(group) => {
+                to.byte(14);
+                to.number(group.epoch);
+                to.number(group.version);
+                to.byte(u8::from(group.leads));
+                to.byte(u8::from(group.founded));
+            }
+            Response::Admitted { number } => {
+                to.byte(15);
+                to.number(*number);
+            }
+            Response::Ousted { reason } => {
+                to.byte(16);
+                to.bytes(reason.as_bytes());
+            }
         }
         to.finish().into()
     }
@@ -227,6 +298,14 @@ impl Response {
             11 => Response::ReadAt { at: codec::read_position(&mut from)? },
             12 => Response::NotLeader,
             13 => Response::NoSpace,
+            14 => Response::Described(Description {
+                epoch: from.number()?,
+                version: from.number()?,
+                leads: from.byte()? != 0,
+                founded: from.byte()? != 0,
+            }),
+            15 => Response::Admitted { number: from.number()? },
+            16 => Response::Ousted { reason: from.text()?.to_owned() },
             _ => return Err(from.invalid("kind of response")),
         };
         from.end()?;

@@ -3,6 +3,7 @@
 //! A host without a transport has no peers: its groups have a single replica each, and whatever openraft
 //! would send says so.
 
+use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,11 +20,12 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
-use crate::message::{Request, Response};
+use crate::membership::Directory;
+use crate::message::{Address, Request, Response};
 use crate::peers::Beliefs;
 use crate::storage::Parcel;
 use crate::transport::{Transport, TransportError};
-use crate::types::{Seat, Types};
+use crate::types::{ReplicaId, Seat, Types};
 
 /// A replica that appends to a disk that is busy gets this long; asking again sooner would only add to it.
 const APPEND_PATIENCE: Duration = Duration::from_secs(5);
@@ -38,7 +40,13 @@ pub(crate) struct Network {
     pub(crate) tenant: TenantId,
     pub(crate) transport: Option<Arc<dyn Transport>>,
     pub(crate) beliefs: Arc<Beliefs>,
+    pub(crate) me: ReplicaId,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) acknowledged: HashMap<ReplicaId, Acknowledged>,
 }
+
+/// The newest term in which a replica has acknowledged entries of this leader, and up to which index.
+type Acknowledged = Arc<parking_lot::Mutex<(u64, u64)>>;
 
 /// The way to one replica elsewhere.
 pub(crate) struct Link {
@@ -46,6 +54,9 @@ pub(crate) struct Link {
     cell: CellId,
     transport: Option<Arc<dyn Transport>>,
     beliefs: Arc<Beliefs>,
+    address: Address,
+    directory: Arc<Directory>,
+    acknowledged: Acknowledged,
 }
 
 impl Link {
@@ -56,7 +67,10 @@ impl Link {
                 format!("{} hosts a replica, but this host has no connection to other cells", self.cell);
             return Err(Unreachable::from_string(message).into());
         };
-        let call = transport.call(self.cell, self.tenant, request.encode());
+        if self.directory.is_ousted(self.tenant, self.address.from) {
+            return Err(Unreachable::from_string("this replica is no member").into());
+        }
+        let call = transport.call(self.cell, self.tenant, request.encode(self.address));
         let answer = match tokio::time::timeout(patience, call).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error @ TransportError::Unreachable { .. })) => {
@@ -67,6 +81,10 @@ impl Link {
         };
         match Response::decode(&answer) {
             Ok(Response::Failed { reason }) => Err(Unreachable::from_string(reason).into()),
+            Ok(Response::Ousted { reason }) => {
+                self.directory.oust(self.tenant, self.address.from, &reason);
+                Err(Unreachable::from_string(reason).into())
+            }
             Ok(response) => Ok(response),
             Err(error) => Err(NetworkError::new(&error).into()),
         }
@@ -104,12 +122,15 @@ fn unexpected() -> NetworkError<Types> {
 impl RaftNetworkFactory<Types> for Network {
     type Network = Link;
 
-    async fn new_client(&mut self, _target: u64, node: &Seat) -> Link {
+    async fn new_client(&mut self, target: u64, node: &Seat) -> Link {
         Link {
             tenant: self.tenant,
             cell: node.cell,
             transport: self.transport.clone(),
             beliefs: self.beliefs.clone(),
+            address: Address { from: self.me, to: target },
+            directory: self.directory.clone(),
+            acknowledged: self.acknowledged.entry(target).or_default().clone(),
         }
     }
 }
@@ -122,7 +143,23 @@ impl RaftNetworkV2<Types> for Link {
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        let term = rpc.vote.leader_id.term;
+        let previous = rpc.prev_log_id.map_or(0, |at| at.index());
+        let last = rpc.entries.last().map_or(previous, |entry| entry.log_id.index());
+        let (then, up_to) = *self.acknowledged.lock();
         match self.call(Request::Append(rpc), APPEND_PATIENCE).await? {
+            Response::Append(AppendEntriesResponse::Success) => {
+                let mut acknowledged = self.acknowledged.lock();
+                *acknowledged = (term, last).max(*acknowledged);
+                Ok(AppendEntriesResponse::Success)
+            }
+            // Its disk has gone back in time, and its votes with it: it must be rebuilt under another number.
+            Response::Append(AppendEntriesResponse::Conflict)
+                if then == term && (1..=up_to).contains(&previous) =>
+            {
+                self.call(Request::Reverted { index: previous }, APPEND_PATIENCE).await?;
+                Err(unexpected().into())
+            }
             Response::Append(response) => Ok(response),
             _ => Err(unexpected().into()),
         }
@@ -159,7 +196,7 @@ impl RaftNetworkV2<Types> for Link {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let tenant = self.tenant;
-        let read = tokio::task::spawn_blocking(move || {
+        let read = crate::blocking::spawn(move || {
             snapshot.snapshot.open().map(|checkpoint| checkpoint.encode(tenant))
         });
         let checkpoint: Bytes = match read.await {

@@ -11,6 +11,8 @@ pub(crate) const VOTE: u8 = 0;
 pub(crate) const COMMITTED: u8 = 1;
 /// Which replica of the group this is. Written last when a group is made: one without it is unfinished.
 pub(crate) const IDENTITY: u8 = 2;
+/// What stands in for a group while it hibernates; empty when it does not.
+pub(crate) const HEADER: u8 = 9;
 
 const IDENTITY_FORMAT: u8 = 1;
 

@@ -6,9 +6,10 @@
 //!
 //! Not here: voting, which is openraft's, and carrying out what is decided (`member`).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::transport::Standing;
 use crate::types::ReplicaId;

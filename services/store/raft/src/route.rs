@@ -12,8 +12,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use base_ids::CellId;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -22,6 +23,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use store_log::Position;
 use store_mvcc::{Applied, Command, Op, Outcome, Revision};
+use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoint;
 use crate::member::{MAX_UNITS, Member, Raft, Unanswered, WEIGHT_UNIT, checkpoint_aside, unavailable};
@@ -240,7 +242,7 @@ impl Member {
     }
 
     /// Makes sure that this replica leads still; says what is committed.
-    async fn confirm(&self, raft: &Raft) -> Result<Option<Position>, WriteError> {
+    pub(crate) async fn confirm(&self, raft: &Raft) -> Result<Option<Position>, WriteError> {
         match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(Some(position(read.log_id()))),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(WriteError::NoLeader),
@@ -256,6 +258,7 @@ impl Member {
         }
         let view = self.view(raft);
         match view.leader {
+            _ if self.is_ousted() => Leader::Nobody,
             Some((_, leader)) if leader == view.me => Leader::Here,
             // One that is gone would keep its callers waiting for nothing.
             Some((_, leader)) if self.beliefs.trusts_leader(&view) => Leader::There(leader),
@@ -279,18 +282,23 @@ impl Member {
     }
 
     /// Answers a replica elsewhere.
-    pub(crate) async fn receive(self: &Arc<Self>, request: Request) -> Response {
-        match self.answer(request).await {
+    pub(crate) async fn receive(self: &Arc<Self>, from: CellId, request: Request) -> Response {
+        match self.answer(from, request).await {
             Ok(response) => response,
             Err(reason) => Response::Failed { reason },
         }
     }
 
-    async fn answer(self: &Arc<Self>, request: Request) -> Result<Response, String> {
+    async fn answer(self: &Arc<Self>, from: CellId, request: Request) -> Result<Response, String> {
         let using = self.open().await.map_err(|error| error.to_string())?;
         let raft = &using.0.raft;
         Ok(match request {
             Request::Append(append) => {
+                // A leader with room must not use up what a full disk here has left for everybody's deletes.
+                let adds = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(one) if grows(&one.command));
+                if append.entries.iter().any(adds) && self.replica.log.exhausted() {
+                    return Err(WriteError::NoSpace.to_string());
+                }
                 let vote = append.vote;
                 let answer = raft.append_entries(append).await.map_err(|error| error.to_string())?;
                 if !matches!(answer, openraft::raft::AppendEntriesResponse::HigherVote(_)) {
@@ -328,6 +336,13 @@ impl Member {
                 let answer =
                     raft.handle_transfer_leader(transfer).await.map_err(|fatal| fatal.to_string())?;
                 Response::Transfer { accepted: answer.is_ok() }
+            }
+            Request::Describe => Response::Described(self.describe(raft, from)),
+            Request::Join { version } => self.join(from, version).await?,
+            Request::Reverted { index } => {
+                let reason = format!("the replica has lost entry {index}, which it had acknowledged");
+                self.directory.oust(self.tenant(), self.replica.id, &reason);
+                return Err(reason);
             }
             Request::Write { entry } => self.take_forwarded(raft, entry).await?,
             Request::ReadIndex => match self.leader(raft) {

@@ -26,6 +26,7 @@ pub(crate) type Entry = openraft::alias::EntryOf<Types>;
 pub(crate) type Payload = openraft::alias::PayloadOf<Types>;
 pub(crate) type Membership = openraft::Membership<u64, Seat>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
+pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type LeaderId = openraft::alias::LeaderIdOf<Types>;
 
 /// A number that names one replica within its group, for ever: it is never given to another.

@@ -2,6 +2,7 @@
 //! twice, every replica ends up the same, and clients hear within two seconds where nothing can be said.
 
 mod cells;
+mod membership;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -91,8 +92,8 @@ async fn a_write_of_the_leader_s_loop_is_never_sent_on() {
 async fn a_deleted_replica_does_not_come_back() {
     let cells = Cells::start(plain).await;
     cells.group(cells.leader(&[0, 1, 2]).await).await.write(create("kept")).await.expect("a write");
-    // How far a read has to see, in the store's own encoding: any message would do.
-    const QUESTION: &[u8] = &[2, 7];
+    // How the group stands, in the store's own encoding: any message would do.
+    const QUESTION: &[u8] = &[3, 0, 0, 8];
     for place in [1, 2, 0] {
         let host = cells.host(place);
         let asking = (0..4).map(|_| {
@@ -363,20 +364,20 @@ async fn a_stranger_is_not_answered_in_a_group() {
     let cells = Cells::start(plain).await;
     let host = cells.host(cells.leader(&[0]).await);
     let stranger = base_ids::CellId::generate();
-    // A forwarded write, as a member would send it: format, kind, entry.
+    // A forwarded write, as a member would send it: format, from, to, kind, entry.
     let command = Command { ops: vec![Op::Delete { key: key("a"), expect: Expect::Any }], ..create("a") };
     let mut entry = vec![1];
     entry.extend(command.encode());
-    let mut message = vec![2, 6, u8::try_from(entry.len()).expect("short")];
+    let mut message = vec![3, 2, 1, 6, u8::try_from(entry.len()).expect("short")];
     message.extend(&entry);
     let answer = host.receive(cells.tenant, stranger, &message).await;
     assert!(String::from_utf8_lossy(&answer).contains("has no replica"), "{answer:?}");
     // Entries of a leader in term 99: vote, nothing before, nothing committed, none.
-    let takeover = [2, 1, 4, 1, 99, 2, 1, 0, 0, 0];
+    let takeover = [3, 2, 1, 1, 4, 1, 99, 2, 1, 0, 0, 0];
     let answer = host.receive(cells.tenant, stranger, &takeover).await;
     assert!(String::from_utf8_lossy(&answer).contains("has no replica"), "{answer:?}");
     let answer = host.receive(cells.tenant, cells.ids[1], &message).await;
-    assert_eq!(answer[..2], [2, 10], "a member's is taken: {answer:?}");
+    assert_eq!(answer[..2], [3, 10], "a member's is taken: {answer:?}");
     let answer = host.receive(cells.tenant, cells.ids[1], b"nonsense").await;
     assert!(String::from_utf8_lossy(&answer).contains("none"), "{answer:?}");
     cells.close().await;

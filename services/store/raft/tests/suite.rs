@@ -1,7 +1,8 @@
 //! What a group promises, once, for every kind of group: in memory, on disk, on disk and reopened, on three
-//! cells and asked at any of them, on three cells of which one is away.
+//! cells and asked at any of them, on three cells of which one is cut off, or paused.
 
 mod cells;
+mod tenancy;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -70,13 +71,14 @@ impl World {
     }
 }
 
-async fn on_three_cells(one_away: bool) -> World {
+/// `harm` takes a follower out of the group's work.
+async fn on_three_cells(harm: Option<fn(&cells::Cells, CellId)>) -> World {
     let cells = cells::Cells::start(|config| config.limits = LIMITS).await;
     let mut places = vec![0, 1, 2];
     let leader = cells.leader(&places).await;
-    if one_away {
+    if let Some(harm) = harm {
         let away = (leader + 1) % 3;
-        cells.net.cut_off(cells.ids[away], &cells.ids);
+        harm(&cells, cells.ids[away]);
         places.retain(|place| *place != away);
     }
     let group = cells.group(leader).await;
@@ -113,8 +115,9 @@ fn everywhere<F: Future<Output = ()>>(behaviour: impl Fn(World) -> F) {
         behaviour(memory).await;
         behaviour(on_disk(false).await).await;
         behaviour(on_disk(true).await).await;
-        behaviour(on_three_cells(false).await).await;
-        behaviour(on_three_cells(true).await).await;
+        behaviour(on_three_cells(None).await).await;
+        behaviour(on_three_cells(Some(|cells, cell| cells.net.cut_off(cell, &cells.ids))).await).await;
+        behaviour(on_three_cells(Some(|cells, cell| cells.net.pause(cell))).await).await;
     });
 }
 

@@ -23,6 +23,7 @@ pub struct Net {
     /// From, to.
     cut: Mutex<HashSet<(CellId, CellId)>>,
     killed: Mutex<HashSet<u64>>,
+    paused: Mutex<HashSet<CellId>>,
     /// Messages to it arrive so late.
     slow: Mutex<HashMap<CellId, Duration>>,
     /// One message of so many is answered, and then arrives again, late.
@@ -46,7 +47,12 @@ impl Net {
     pub fn cut_one_way(&self, from: CellId, to: CellId) {
         self.cut.lock().insert((from, to));
     }
+    /// As SIGSTOP before anybody has noticed: the cell counts as there, and its messages neither arrive nor fail.
+    pub fn pause(&self, cell: CellId) {
+        self.paused.lock().insert(cell);
+    }
     pub fn heal(&self) {
+        self.paused.lock().clear();
         self.cut.lock().clear();
         self.slow.lock().clear();
         self.double_every.store(0, Ordering::Relaxed);
@@ -96,6 +102,9 @@ impl Transport for End {
                 let every = every.load(Ordering::Relaxed);
                 every > 0 && number.is_multiple_of(every)
             };
+            while [me, to].iter().any(|cell| net.paused.lock().contains(cell)) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
             if dead || net.is_cut(me, to) {
                 return Err(unreachable());
             }
@@ -171,6 +180,25 @@ impl Cells {
         cells
     }
 
+    /// One more cell, with nothing on it.
+    pub async fn add(&mut self) {
+        self.ids.push(CellId::generate());
+        self.disks.push((MemoryFiles::new(), MemoryFiles::new()));
+        self.boot(self.ids.len() - 1).await;
+    }
+
+    /// What is on a cell's disks now.
+    pub fn copy_disks(&self, place: usize) -> (MemoryFiles, MemoryFiles) {
+        (self.disks[place].0.crash(Crash::Kept), self.disks[place].1.crash(Crash::Kept))
+    }
+
+    /// Kills a cell and starts it on other disks.
+    pub async fn swap_disks(&mut self, place: usize, disks: (MemoryFiles, MemoryFiles)) {
+        self.kill(place, Crash::Lost).await;
+        self.disks[place] = disks;
+        self.boot(place).await;
+    }
+
     pub async fn boot(&mut self, place: usize) {
         self.boots += 1;
         let mut config = HostConfig::new(self.ids[place]);
@@ -233,7 +261,7 @@ impl Cells {
     }
 
     pub async fn close(self) {
-        for place in 0..3 {
+        for place in 0..self.ids.len() {
             let host = self.net.hosts.lock().remove(&self.ids[place]);
             if let Some((host, _)) = host {
                 host.close().await;

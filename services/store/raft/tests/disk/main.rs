@@ -177,6 +177,33 @@ async fn a_lost_or_altered_part_is_named_and_a_running_replica_writes_it_again()
     assert_eq!(content(&after_power_loss(&disk).await.expect("mended")), content(&group));
 }
 
+/// Whichever of its frames it hits; without the one that holds its identity it might pass for half made.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flipped_bit_in_the_log_costs_one_cluster_and_not_its_key() {
+    const SEGMENT: &str = "0000000001.segment";
+    let (whole, neighbour) = (Disk::default(), TenantId::generate());
+    let host = boot(&whole).await;
+    for tenant in [tenant(), neighbour] {
+        host.create(tenant, cells::create("a")).await.expect("create");
+    }
+    let log = whole.log.content(SEGMENT).expect("a segment");
+    let groups: Vec<usize> =
+        (0..4096).step_by(8).filter(|at| log[*at..].starts_with(&TENANT.to_be_bytes())).collect();
+    assert!(groups.len() >= 5, "a vote, three entries and the identity");
+    for at in groups {
+        let disk = whole.crash();
+        disk.log.corrupt(SEGMENT, |bytes| bytes[at + 32] ^= 1);
+        let host = boot(&disk).await;
+        write(&host.open_group(neighbour).await.expect("whole"), [put(0)]).await.expect("written");
+        let error = host.open_group(tenant()).await.expect_err("damage");
+        assert!(format!("{error:?}").contains(SEGMENT), "{error:?}");
+        assert_eq!(files_ending(&disk, ".key").len(), 2);
+        host.delete(tenant()).await.expect("deleted");
+        host.create(tenant(), cells::create("a")).await.expect("made anew");
+        after_power_loss(&disk).await.expect("whole");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_data_key_is_named_and_no_other_takes_its_place() {
     for with_checkpoint in [false, true] {

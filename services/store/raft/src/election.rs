@@ -1,0 +1,122 @@
+//! How leadership changes hands: by election when a leader is gone, by transfer while it is there.
+//!
+//! A cell that dies leaves thousands of groups without a leader in the same instant. Were all to stand at once, votes
+//! would come later than their timeouts and every round would be in vain. So a host runs a bounded batch of elections,
+//! whose requests share frames and whose votes share syncs; and the voters of a group stand in an order that they all
+//! compute alike, which avoids split votes and spreads the new leaders over the cells.
+//!
+//! Not here: whether a leader is gone (`peers`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_ids::{CellId, TenantId};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::VoteRequest;
+use store_log::Position;
+
+use crate::member::{Member, Raft, Use};
+use crate::membership::MembershipError;
+use crate::reconfigure::{matched, unavailable, until};
+use crate::transport::Standing;
+use crate::types::{Metrics, ReplicaId, Vote, log_id};
+
+/// Elections that a host runs at the same time: half a frame of calls, answered well within a vote's timeout.
+pub(crate) const ELECTIONS_AT_ONCE: usize = 128;
+/// Head start of a voter before the next in order.
+const HEAD_START: Duration = Duration::from_millis(100);
+/// How long a pre-vote keeps its place in the batch; Raft does not say when one is refused.
+const PRE_VOTE_PATIENCE: Duration = Duration::from_millis(100);
+/// The same for the vote itself: its timeout, and a sync before it.
+const VOTE_PATIENCE: Duration = Duration::from_millis(400);
+/// How long a successor may take to catch up, and then to take over. Writes wait for the second.
+const TRANSFER_PATIENCE: Duration = Duration::from_millis(500);
+
+impl Member {
+    /// Stands for election when it is this replica's turn, unless somebody leads by then.
+    pub(crate) async fn campaign(self: Arc<Self>, using: Use) {
+        let Ok(_once) = self.campaigning.try_lock() else { return };
+        let (raft, tenant) = (&using.0.raft, self.tenant());
+        let Some(rank) = self.rank(raft) else { return };
+        let before = raft.metrics().borrow_watched().vote;
+        tokio::time::sleep(HEAD_START * rank).await;
+        let Ok(_place) = self.elections.acquire().await else { return };
+        if raft.metrics().borrow_watched().vote != before {
+            return;
+        }
+        tracing::debug!(%tenant, me = self.replica.id, rank, "standing for election");
+        if let Err(fatal) = raft.trigger().elect(true).await {
+            tracing::debug!(%tenant, %fatal, "cannot stand for election");
+        } else if until(raft, PRE_VOTE_PATIENCE, |now| now.vote != before).await {
+            until(raft, VOTE_PATIENCE, |now| now.current_leader.is_some()).await;
+        }
+    }
+
+    /// How many voters stand before this one; `None` when too few are there to elect anybody.
+    fn rank(&self, raft: &Raft) -> Option<u32> {
+        // Votes are counted by the newest membership in the log, applied or not.
+        let effective = raft.metrics().borrow_watched().membership_config.clone();
+        let (membership, me, tenant) = (effective.membership(), self.replica.id, self.tenant());
+        let is_there = |id: &ReplicaId| {
+            let seat = membership.get_node(id).zip(self.transport.as_ref());
+            *id == me || seat.is_some_and(|(seat, transport)| transport.standing(seat.cell) != Standing::Down)
+        };
+        let mut configs = membership.get_joint_config().iter();
+        if !configs.all(|voters| voters.iter().filter(|id| is_there(id)).count() * 2 > voters.len()) {
+            return None;
+        }
+        let before = membership.voter_ids().filter(is_there).filter(|id| lot(tenant, *id) < lot(tenant, me));
+        u32::try_from(before.count()).ok()
+    }
+
+    /// See [`crate::Group::transfer_leadership`].
+    pub(crate) async fn transfer_leadership(&self, to: CellId) -> Result<(), MembershipError> {
+        let _turn = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
+        let using = self.open().await.map_err(unavailable)?;
+        self.transfer(&using.0.raft, Some(to)).await
+    }
+
+    /// Hands leadership to the voter on the cell `to`, or to the one that is furthest.
+    pub(crate) async fn transfer(&self, raft: &Raft, to: Option<CellId>) -> Result<(), MembershipError> {
+        let before = raft.metrics().borrow_watched().clone();
+        if before.current_leader != Some(self.replica.id) {
+            return Err(MembershipError::NotLeader);
+        }
+        if to.is_some() && to == self.replica.seat(self.replica.id) {
+            return Ok(());
+        }
+        let peers = self.replica.peers().into_iter();
+        let fit = peers
+            .filter(|(peer, cell)| to.is_none_or(|to| to == *cell) && self.standing(*peer) != Standing::Down);
+        let nobody = || to.map_or_else(|| unavailable("no other voter is there"), MembershipError::NoReplica);
+        let (next, cell) = fit
+            .max_by_key(|(peer, _)| (matched(&before, *peer), lot(self.tenant(), *peer)))
+            .ok_or_else(nobody)?;
+        if !until(raft, TRANSFER_PATIENCE, |now| matched(now, next) >= before.last_log_index).await {
+            return Err(MembershipError::Lagging(cell));
+        }
+        // On a task of its own: begun and not ended, it would leave a leader that takes no writes.
+        tokio::spawn(step_down(raft.clone(), before.current_term, next)).await.map_err(unavailable)?
+    }
+}
+
+/// Ends the leadership of `term`, in favour of `next` if that answers.
+async fn step_down(raft: Raft, term: u64, next: ReplicaId) -> Result<(), MembershipError> {
+    raft.trigger().transfer_leader(next).await.map_err(unavailable)?;
+    let succeeded = |now: &Metrics| now.current_term > term && now.current_leader.is_some();
+    if until(&raft, TRANSFER_PATIENCE, succeeded).await {
+        return Ok(());
+    }
+    // openraft never takes a transfer back, and followers have no timers that would end it. So this replica moves on
+    // to the next term, as if `next` had asked. Nobody counts that answer; a real request is judged by its own log.
+    let unbeaten = log_id(Position { term, index: u64::MAX / 2 });
+    let mut request = VoteRequest::new(Vote::new(term + 1, next), Some(unbeaten));
+    request.leadership_transfer = true;
+    raft.vote(request).await.map_err(unavailable)?;
+    Err(unavailable("the successor has not taken over in time"))
+}
+
+/// Orders the replicas of a group: the same on every cell, and different from group to group.
+fn lot(tenant: TenantId, replica: ReplicaId) -> u32 {
+    crc32fast::hash(&[&replica.to_le_bytes()[..], tenant.as_uuid().as_bytes()].concat())
+}
