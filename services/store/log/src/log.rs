@@ -255,6 +255,13 @@ impl Log {
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
 
+    /// Waits until every entry that can be read of the group is durable, which is usually so already.
+    pub async fn synced(&self, group: GroupId) -> Result<(), LogError> {
+        let queued =
+            self.shared.state.lock().index.groups.get(&group).is_some_and(|one| !one.queued.is_empty());
+        if queued { self.commit(group, Vec::new()).await } else { Ok(()) }
+    }
+
     /// Entries with indexes in `range` that the log has, in order, without a hole.
     pub fn read(&self, group: GroupId, range: Range<u64>) -> Result<Vec<Record>, LogError> {
         let mut records = Vec::new();

@@ -28,6 +28,8 @@ pub(crate) struct Recovered {
 pub(crate) struct Tail {
     pub(crate) segment: Arc<Segment>,
     pub(crate) offset: u32,
+    /// Where the last batch began. Nothing proves that what follows was ever synced.
+    pub(crate) batch_start: u32,
     /// The segment has its end mark already.
     pub(crate) sealed: bool,
     /// Higher than any batch ever written, torn ones included: leftovers behind a torn tail must never
@@ -70,7 +72,7 @@ pub(crate) fn recover(files: &dyn Files, config: LogConfig) -> Result<Recovered,
         bytes.truncate(read);
         let last = place + 1 == numbers.len();
         let (offset, sealed) = replay.segment(&segment, &bytes, last)?;
-        tail = Some(Tail { segment, offset, sealed, next_batch: 0 });
+        tail = Some(Tail { segment, offset, batch_start: replay.batch_start, sealed, next_batch: 0 });
     }
     let next_batch = replay.newest_batch + 1;
     if let Some(tail) = &mut tail {
@@ -88,6 +90,7 @@ struct Replay {
     named: HashSet<GroupId>,
     /// The batch of the last frame that was taken.
     batch: u64,
+    batch_start: u32,
     newest_batch: u64,
 }
 
@@ -104,6 +107,7 @@ impl Replay {
     /// Takes one segment's frames; says where they end and whether by an end mark.
     fn segment(&mut self, segment: &Segment, bytes: &[u8], last: bool) -> Result<(u32, bool), LogError> {
         let mut at = segment::HEADER;
+        self.batch_start = at as u32;
         loop {
             let read = frame::read(&bytes[at.min(bytes.len())..], segment.seed).and_then(|found| {
                 if found.0.batch < self.batch { Err("a frame older than its predecessor") } else { Ok(found) }
@@ -118,7 +122,7 @@ impl Replay {
                     continue;
                 }
             };
-            self.batch = header.batch;
+            (self.batch, self.batch_start) = (header.batch, header.batch_start);
             self.newest_batch = self.newest_batch.max(header.batch);
             let size = frame::size_of(body.len());
             if header.kind == Kind::End {

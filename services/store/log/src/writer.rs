@@ -84,8 +84,8 @@ impl Writer {
             batch_at: Instant::now(),
         };
         if let Some(tail) = tail {
-            // A process that was killed leaves its last batch in the page cache, and from now on it counts.
-            tail.segment.file.sync().map_err(|error| LogError::io("sync", &tail.segment.path, error))?;
+            make_durable(&*writer.files, &tail)
+                .map_err(|error| LogError::io("sync", &tail.segment.path, error))?;
             writer.next_number = tail.segment.number + 1;
             writer.next_batch = tail.next_batch;
             if !tail.sealed {
@@ -422,6 +422,21 @@ impl Writer {
             tracing::error!(%error, path = %path.display(), "cannot free a log segment, old ones are kept from now on");
         }
     }
+}
+
+/// The last batch, and its segment's name, may be in the page cache alone, and from now on they count. Syncing is not
+/// enough: after a failed fsync Linux keeps the pages readable and marks them clean, so they are written again.
+fn make_durable(files: &dyn Files, tail: &Tail) -> io::Result<()> {
+    let (file, start) = (&tail.segment.file, u64::from(tail.batch_start));
+    let mut batch = vec![0; tail.offset.saturating_sub(tail.batch_start) as usize];
+    let read = file.read_at(start, &mut batch)?;
+    match file.write_at(start, &batch[..read]) {
+        // A full file system that copies on write must not keep the cell from serving reads.
+        Err(error) if is_full(&error) => {}
+        written => written?,
+    }
+    file.sync()?;
+    files.sync_directory()
 }
 
 /// Marks the log as failed, before anybody hears of it, so that whoever asks next gets the same answer.

@@ -323,7 +323,12 @@ impl Host {
 
     async fn load(&self, tenant: TenantId) -> Result<Arc<Member>, HostError> {
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
-        let loaded = crate::blocking::spawn(move || Replica::load(tenant, limits, log, checkpoints));
+        // It may have been closed a moment ago, and a sole voter applies all that it finds.
+        log.synced(group_of(tenant)).await?;
+        let loaded = crate::blocking::spawn(move || {
+            let replica = Replica::load(tenant, limits, log, checkpoints)?;
+            crate::storage::discard_outdated_log(&replica).map(|()| replica).map_err(HostError::from)
+        });
         let replica = loaded.await.map_err(|_| HostError::Closed)??;
         self.member(replica, false)
     }
@@ -524,8 +529,8 @@ fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
             election_timeout_max: 500,
             backoff: "20ms 50ms 100ms ...500ms".to_owned(),
             snapshot_policy: SnapshotPolicy::Never,
-            // A replica that was away for a moment need not be sent everything.
-            max_in_snapshot_log_to_keep: if alone { 0 } else { entries_kept },
+            // Purging is ours as well (`shorten_log`): openraft's own would take back a longer one that is pending.
+            max_in_snapshot_log_to_keep: u64::MAX,
             enable_leader_restore: Some(alone),
             api_channel_size: Some(4096),
             notification_channel_size: Some(1024),
@@ -537,5 +542,5 @@ fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
             HostError::Io { doing: "configure consensus for", path: "the host".into(), source }
         })
     };
-    Ok(RaftConfigs { alone: config(true)?, among_peers: config(false)? })
+    Ok(RaftConfigs { alone: config(true)?, among_peers: config(false)?, entries_kept })
 }

@@ -36,6 +36,8 @@ use crate::{HostError, WriteError};
 const RETRY_AFTER_MS: u64 = 1000;
 /// Index of a group's first command: a membership and a leader's blank entry come before it.
 pub(crate) const FIRST_COMMAND: u64 = 2;
+/// Before Raft is asked again, or opened again after it has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 
 pub(crate) type Raft = openraft::Raft<Types, Machine>;
@@ -46,6 +48,7 @@ pub(crate) struct RaftConfigs {
     pub(crate) alone: Arc<openraft::Config>,
     /// It does not: followers may hold entries of its term that were not on its own disk yet.
     pub(crate) among_peers: Arc<openraft::Config>,
+    pub(crate) entries_kept: u64,
 }
 
 /// Groups whose Raft is open: what the host's rounds look at, so that those at rest cost them nothing. Counted,
@@ -94,6 +97,8 @@ pub(crate) struct Member {
     pub(crate) campaigning: Mutex<()>,
     /// Held while it changes the group's members or hands leadership over.
     pub(crate) changing: Mutex<()>,
+    /// What is left of this group's [`GROUP_UNITS`].
+    pub(crate) share: Semaphore,
     open: RwLock<Option<Arc<Open>>>,
     /// Held while Raft is being opened or closed.
     door: Mutex<()>,
@@ -113,6 +118,8 @@ pub(crate) const WEIGHT_UNIT: usize = 1024;
 /// Raft while it is open.
 pub(crate) struct Open {
     pub(crate) raft: Raft,
+    /// See [`crate::HostConfig::entries_kept`].
+    entries_kept: u64,
     users: AtomicUsize,
     started: Instant,
     /// Milliseconds after `started`.
@@ -158,6 +165,7 @@ impl Member {
             elections,
             campaigning: Mutex::new(()),
             changing: Mutex::new(()),
+            share: Semaphore::new(GROUP_UNITS),
             open: RwLock::new(None),
             door: Mutex::new(()),
             closed: AtomicBool::new(false),
@@ -194,15 +202,10 @@ impl Member {
             saved.map_err(|error| unavailable(format!("the checkpoint cannot be written: {error}")))?;
         }
         let index = applied.map(|position| position.index);
-        using.0.raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))?;
+        shorten_log(&self.replica, &using.0).await?;
         if !self.replica.is_sole_voter() {
-            // Some of the log is kept for replicas that lag a little.
             return Ok(());
         }
-        // A Raft that was opened among peers would keep some for them.
-        let raft = &using.0.raft;
-        until(raft, CHECKPOINT_TIMEOUT, |now| now.snapshot.map(|id| id.index()) >= index).await;
-        raft.trigger().purge_log(index.unwrap_or(0)).await.map_err(|fatal| unavailable(fatal.to_string()))?;
         let wait = using.0.raft.wait(Some(CHECKPOINT_TIMEOUT));
         let purged =
             wait.metrics(|metrics| metrics.purged.map(|id| id.index()) >= index, "checkpoint and purge");
@@ -222,6 +225,8 @@ impl Member {
         if let Some(open) = &*self.open.read() {
             return Ok(Use::new(open));
         }
+        // Raft takes what it finds in the log for durable, and a sole voter for committed.
+        self.replica.log.synced(self.replica.group).await.map_err(|error| unavailable(error.to_string()))?;
         let generation = self.replica.next_generation();
         let machine = Machine { replica: self.replica.clone(), generation };
         let store = LogStore { replica: self.replica.clone() };
@@ -250,6 +255,7 @@ impl Member {
         }
         let open = Arc::new(Open {
             raft,
+            entries_kept: configs.entries_kept,
             users: AtomicUsize::new(0),
             started: Instant::now(),
             used_at_ms: AtomicU64::new(0),
@@ -299,6 +305,15 @@ impl Member {
             Some(open) => Use::new(open),
             None => return,
         };
+        // A storage error ends Raft, even one that passes, as a snapshot does that finds the disk full.
+        if using.0.raft.metrics().borrow_watched().running_state.is_err() {
+            if now >= using.0.started + RETRY_PAUSE {
+                self.discard(&using.0);
+                let member = self.clone();
+                tokio::spawn(async move { member.open().await.map(drop) });
+            }
+            return;
+        }
         if self.replica.checkpoint_is_due() {
             tokio::spawn(checkpoint_aside(self.replica.clone(), Use::new(&using.0)));
         }
@@ -494,11 +509,29 @@ pub(crate) async fn checkpoint_aside(replica: Arc<Replica>, using: Use) {
         tracing::warn!(tenant = %replica.tenant, %error, "cannot write a checkpoint; the log grows meanwhile");
         return;
     }
-    if let Err(error) = using.0.raft.trigger().snapshot().await {
+    if let Err(error) = shorten_log(&replica, &using.0).await {
         tracing::warn!(tenant = %replica.tenant, %error, "cannot shorten the log");
     }
 }
 
+/// Tells Raft of the checkpoint on disk, and has it purge the log up to there, but for what lagging peers may need.
+async fn shorten_log(replica: &Replica, open: &Open) -> Result<(), WriteError> {
+    let Some(index) = replica.saved_checkpoint().map(|saved| saved.applied.index) else { return Ok(()) };
+    let (raft, deadline) = (&open.raft, Instant::now() + CHECKPOINT_TIMEOUT);
+    // Asked until it is done: Raft drops the request while it is busy with an earlier one.
+    while Instant::now() < deadline {
+        raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))?;
+        if until(raft, RETRY_PAUSE, |now| now.snapshot.map(|id| id.index()) >= Some(index)).await {
+            break;
+        }
+    }
+    let kept = if replica.is_sole_voter() { 0 } else { open.entries_kept };
+    let Some(up_to) = index.checked_sub(kept) else { return Ok(()) };
+    raft.trigger().purge_log(up_to).await.map_err(|fatal| unavailable(fatal.to_string()))
+}
+
+/// Units that one group may have in flight, so that one that is stuck leaves the others room.
+pub(crate) const GROUP_UNITS: usize = MAX_UNITS / 16;
 /// Units that one command may hold at most; a larger one waits for all of them and goes alone.
 pub(crate) const MAX_UNITS: usize = 64 << 10;
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -367,7 +367,16 @@ impl Replica {
     }
 
     pub(crate) fn remember(&self, entries: &[Entry]) {
-        self.recent.lock().extend(entries.iter().cloned());
+        let mut recent = self.recent.lock();
+        // A snapshot has come in between, and entries are found by their distance from the first.
+        if recent
+            .back()
+            .zip(entries.first())
+            .is_some_and(|(last, next)| last.log_id.index() + 1 != next.log_id.index())
+        {
+            recent.clear();
+        }
+        recent.extend(entries.iter().cloned());
     }
 
     pub(crate) fn forget_from(&self, index: u64) {

@@ -23,10 +23,13 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use store_log::Position;
 use store_mvcc::{Applied, Command, Op, Outcome, Revision};
+use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoint;
-use crate::member::{MAX_UNITS, Member, Raft, Unanswered, WEIGHT_UNIT, checkpoint_aside, unavailable};
+use crate::member::{
+    GROUP_UNITS, MAX_UNITS, Member, Raft, Unanswered, WEIGHT_UNIT, checkpoint_aside, unavailable,
+};
 use crate::message::{Request, Response};
 use crate::types::{Payload, Proposal, ReplicaId, Vote, position};
 use crate::{WriteError, codec, storage};
@@ -86,8 +89,7 @@ impl Member {
             return Err(WriteError::TooLarge { length: encoded.len(), limit });
         }
         let work = async {
-            let units = units(&encoded);
-            let _permit = self.in_flight.acquire_many(units).await.map_err(|_| WriteError::Closed)?;
+            let _room = self.room_for(&encoded).await?;
             self.route(Arc::new(command), encoded).await
         };
         tokio::pin!(work);
@@ -103,6 +105,14 @@ impl Member {
             }
         }
         Ok(tokio::time::timeout(WRITE_TIMEOUT, work).await.map_err(|_| late())???)
+    }
+
+    /// Waits until the command may be in flight: first among the group's own, where it is in nobody else's way.
+    async fn room_for(&self, encoded: &Bytes) -> Result<[SemaphorePermit<'_>; 2], WriteError> {
+        let units = units(encoded);
+        let own =
+            self.share.acquire_many(units.min(GROUP_UNITS as u32)).await.map_err(|_| WriteError::Closed)?;
+        Ok([own, self.in_flight.acquire_many(units).await.map_err(|_| WriteError::Closed)?])
     }
 
     async fn route(&self, command: Arc<Command>, encoded: Bytes) -> Result<Outcome, WriteError> {
@@ -373,8 +383,7 @@ impl Member {
         if entry.len() > self.replica.command_limit() {
             return Err("a command over the limit".to_owned());
         }
-        let permit = self.in_flight.acquire_many(units(&entry)).await;
-        let _permit = permit.map_err(|_| "the host is closed".to_owned())?;
+        let _room = self.room_for(&entry).await.map_err(|error| error.to_string())?;
         match self.take(proposal.command, entry).await {
             Ok((at, _)) => Ok(Response::Written { at }),
             Err(WriteError::NoLeader) => Ok(Response::NotLeader),

@@ -35,6 +35,25 @@ impl LogStore {
     }
 }
 
+/// Discards a log that does not hold the entry at which the checkpoint was taken, as Raft does with a snapshot.
+///
+/// A checkpoint can reach the disk before the log that leads up to it. After a crash that log ends early, or still
+/// has entries that a new leader had replaced. Blocks.
+pub(crate) fn discard_outdated_log(replica: &Replica) -> Result<(), LogError> {
+    let Some(Saved { applied, .. }) = replica.saved_checkpoint() else { return Ok(()) };
+    let (log, group) = (&replica.log, replica.group);
+    let found = log.read(group, applied.index..applied.index + 1)?.pop().map(|record| record.position);
+    if found.or(log.state(group)?.and_then(|state| state.purged)) == Some(applied) {
+        return Ok(());
+    }
+    log.submit(
+        group,
+        vec![Change::TruncateFrom(applied.index), Change::PurgeTo(applied)],
+        Urgency::Now,
+        |_| {},
+    )
+}
+
 impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
     where
