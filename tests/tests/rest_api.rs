@@ -20,9 +20,9 @@ const EXAMPLES: u32 = 25;
 const ACCEPTABLE: &str = "[checks.positive_data_acceptance]
 expected-statuses = [\"2xx\", 401, 403, 404, 409, 422, 429, 503]
 
-# Which versions, providers and labels there are is more than a schema can say.
+# Which versions, providers, labels and points in time there are is more than a schema can say.
 [[operations]]
-include-operation-id = [\"create_cluster\", \"update_cluster\", \"create_node_pool\", \"update_node_pool\"]
+include-operation-id = [\"create_cluster\", \"update_cluster\", \"create_node_pool\", \"update_node_pool\", \"restore_cluster\", \"fork_cluster\"]
 checks.positive_data_acceptance.enabled = false
 ";
 

@@ -2,7 +2,12 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = "../../../proto";
-    let files = ["fleet/v1/fleet.proto", "fleet/v1/cells.proto"];
+    let files = [
+        "fleet/v1/fleet.proto",
+        "fleet/v1/archive.proto",
+        "fleet/v1/cells.proto",
+        "fleet/v1/membership.proto",
+    ];
     for file in files {
         println!("cargo:rerun-if-changed={root}/{file}");
     }

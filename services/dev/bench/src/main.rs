@@ -3,15 +3,20 @@
 //! Each row says what was measured, over how many, and the aim it is held against. A figure that misses
 //! its aim is printed, not hidden; nothing here passes or fails.
 
+mod archive;
 mod beside;
 mod cell;
 mod cloud;
 mod console;
+mod density;
+mod etcd;
+mod failover;
 mod load;
 mod replicas;
 mod rows;
 mod scheduling;
 mod server;
+mod store;
 mod subject;
 mod table;
 
@@ -24,12 +29,38 @@ use dev_testkit::{Fleet, Options};
 use crate::subject::Subject;
 use crate::table::{Row, print, print_pairs};
 
+/// What `--only` takes.
+const SECTIONS: &[&str] = &[
+    "cell",
+    "replicas",
+    "first-write",
+    "failover",
+    "hibernated",
+    "heartbeats",
+    "churn",
+    "puts",
+    "groups",
+    "restart",
+    "archive",
+];
+
 #[derive(Debug, Parser)]
 #[command(name = "bench", about = "Measures a fleet that it starts from a release build")]
 struct Arguments {
     /// The binary to measure
     #[arg(long)]
     binary: PathBuf,
+    /// Measure these sections and no others
+    #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(SECTIONS))]
+    only: Vec<String>,
+    #[command(flatten)]
+    failover: failover::Failover,
+    #[command(flatten)]
+    density: density::Density,
+    #[command(flatten)]
+    store: store::Store,
+    #[command(flatten)]
+    archive: archive::Archive,
     /// Clusters to create
     #[arg(long, default_value_t = 200, value_parser = at_least_one)]
     clusters: usize,
@@ -72,6 +103,12 @@ struct Arguments {
     pids: Vec<i32>,
 }
 
+impl Arguments {
+    fn wants(&self, section: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|one| one == section)
+    }
+}
+
 /// A figure over nothing is none.
 fn at_least_one(text: &str) -> Result<usize, String> {
     match text.parse() {
@@ -100,21 +137,51 @@ fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let mut measured = Measured::default();
-    let fleet = Fleet::start_binary(&arguments.binary, Options { demo: true, ..Options::default() })?;
     if let (Some(url), Some(token)) = (&arguments.beside, &arguments.token) {
+        let fleet = Fleet::start_binary(&arguments.binary, Options { demo: true, ..Options::default() })?;
         let other = Subject::other(url, token, &arguments.pids);
         print_pairs(&runtime.block_on(beside::compare(&fleet, &other, &arguments))?);
         return Ok(());
     }
-    runtime.block_on(measure(&fleet, &arguments, &mut measured));
-    if let Some(sources) = &arguments.sources {
-        measured.take("console", console::figures(&fleet, sources));
+    if arguments.wants("cell") {
+        let fleet = Fleet::start_binary(&arguments.binary, Options { demo: true, ..Options::default() })?;
+        runtime.block_on(measure(&fleet, &arguments, &mut measured));
+        if let Some(sources) = &arguments.sources {
+            measured.take("console", console::figures(&fleet, sources));
+        }
     }
-    drop(fleet);
-    let options = Options { cells: 3, demo: false, ..Options::default() };
-    let fleet = Fleet::start_binary(&arguments.binary, options)?;
-    runtime.block_on(measure_replicas(&fleet, &arguments, &mut measured));
-    drop(fleet);
+    if arguments.wants("replicas") {
+        let options = Options { cells: 3, demo: false, ..Options::default() };
+        let fleet = Fleet::start_binary(&arguments.binary, options)?;
+        runtime.block_on(measure_replicas(&fleet, &arguments, &mut measured));
+    }
+    if arguments.wants("first-write") {
+        measured.take("first write", runtime.block_on(arguments.failover.first_writes(&arguments.binary)));
+    }
+    if arguments.wants("failover") {
+        measured.take("failover", runtime.block_on(arguments.failover.killed_leader(&arguments.binary)));
+    }
+    if arguments.wants("hibernated") {
+        measured.take("hibernated", runtime.block_on(arguments.density.hibernated(&arguments.binary)));
+    }
+    if arguments.wants("heartbeats") {
+        measured.take("heartbeats", runtime.block_on(arguments.density.heartbeats(&arguments.binary)));
+    }
+    if arguments.wants("churn") {
+        measured.take("churn", runtime.block_on(arguments.density.churn(&arguments.binary)));
+    }
+    if arguments.wants("archive") {
+        measured.take("archive", runtime.block_on(arguments.archive.figures(&arguments.binary)));
+    }
+    if arguments.wants("puts") {
+        measured.take("puts", runtime.block_on(arguments.store.puts()));
+    }
+    if arguments.wants("groups") {
+        measured.take("groups", runtime.block_on(arguments.store.groups()));
+    }
+    if arguments.wants("restart") {
+        measured.take("restart", runtime.block_on(arguments.store.restart(&arguments.binary)));
+    }
     print(&measured.rows);
     match measured.missing.is_empty() {
         true => Ok(()),

@@ -21,13 +21,16 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Shared;
+use crate::archive::{Archiving, HistoryMount};
 use crate::assignments::{Assignment, AssignmentError, Revoked};
 use crate::cloud::Seat;
 use crate::signer::ClusterSigner;
+use crate::temperature::doze::{self, Dozing};
+use crate::temperature::{Activity, Front, InUse, Temperatures};
 use crate::tunnels::{Dialer, TunnelMount, announce};
 
 /// Where a cluster's own private keys live: the API has no name for this collection.
-const KEYS: &str = "_keys";
+pub(crate) const KEYS: &str = "_keys";
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
@@ -47,23 +50,30 @@ pub enum HostError {
     NotOurs,
     #[error("the cluster's founder has not sent its keys within {FOUNDER_PATIENCE:?}; it may be away")]
     NoFounder,
+    #[error("{0}")]
+    Ousted(String),
+    #[error("the replica is to be made from its peers: {0}")]
+    Joining(String),
 }
 
 impl HostError {
     /// What to do about damage.
-    pub(crate) const ADVICE: &'static str =
-        "if the cluster was in use, stop the fleet and put the cell's folder back from a backup";
+    pub(crate) const ADVICE: &'static str = "if the cluster was in use and has no other replica, stop the fleet and put the cell's folder back from a backup";
 
     /// Whether it stays until somebody puts files back.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
-            HostError::NoData { .. } | HostError::Keys(_) => true,
+            HostError::NoData { .. } | HostError::Keys(_) | HostError::Ousted(_) => true,
+            HostError::Store(store_raft::HostError::Key { .. } | store_raft::HostError::Rotation { .. }) => {
+                false
+            }
             HostError::Store(cause) => {
                 !matches!(cause, store_raft::HostError::Closed | store_raft::HostError::Bootstrap { .. })
             }
             HostError::Assignment(_)
             | HostError::Plane(_)
             | HostError::Bootstrap(_)
+            | HostError::Joining(_)
             | HostError::NotOurs
             | HostError::NoFounder => false,
         }
@@ -95,6 +105,14 @@ pub(crate) struct Hosted {
     plane: Arc<ControlPlane>,
     tunnels: base_tunnel::Registry,
     seat: Seat,
+    pub(crate) archiving: Arc<Archiving>,
+    pub(crate) front: Front,
+    pub(crate) activity: Activity,
+    pub(crate) temperatures: Temperatures,
+    /// Something while this replica leads and has stopped its controllers.
+    pub(crate) dozing: parking_lot::Mutex<Option<Dozing>>,
+    /// Keeps a leader's loops from starting until it is cancelled: a person has hibernated the cluster.
+    hold: CancellationToken,
     tasks: Tasks,
 }
 
@@ -105,46 +123,62 @@ impl Hosted {
         for replica in &assignment.replicas {
             cell.introduce(replica);
         }
-        let group = if cell.host.tenants().contains(&id) {
-            cell.host.open_group(id).await?
-        } else {
-            make(cell, &assignment).await?
-        };
+        let group = crate::membership::replica(cell, &assignment).await?;
         let pki = keys(&group).await?;
         let tasks = cell.tasks.child();
         let tunnels = base_tunnel::Registry::new();
         let late_plane = Arc::new(OnceLock::new());
+        let late_hosted = Arc::new(OnceLock::new());
+        let tunnel_mount =
+            TunnelMount::new(&tunnels, late_plane.clone(), group.space().clone(), tasks.clone());
         let addresses: Vec<IpAddr> =
             assignment.gateway_addresses.iter().map(|address| address.ip()).collect();
-        let plane = ControlPlane::start(tenant_apiserver::Config {
-            tenant: id,
-            group: group.clone(),
-            pki,
-            clock: cell.clock.clone(),
-            dialer: Some(Arc::new(Dialer {
-                cluster: id,
+        let front = cell.front(id);
+        let plane = ControlPlane::start_in(
+            front.lane.clone(),
+            tenant_apiserver::Config {
+                tenant: id,
                 group: group.clone(),
-                registry: tunnels.clone(),
-                peers: cell.peers.clone(),
-            })),
-            egress: cell.egress.clone(),
-            mount: Some(Arc::new(TunnelMount::new(
-                &tunnels,
-                late_plane.clone(),
-                group.space().clone(),
-                tasks.clone(),
-            ))),
-            dns_names: vec![assignment.server_name.clone()],
-            ip_addresses: addresses,
-            tasks: tasks.clone(),
-        })?;
+                pki,
+                clock: cell.clock.clone(),
+                dialer: Some(Arc::new(Dialer {
+                    cluster: id,
+                    group: group.clone(),
+                    registry: tunnels.clone(),
+                    peers: cell.peers.clone(),
+                })),
+                egress: cell.egress.clone(),
+                mount: Some(Arc::new(HistoryMount::new(cell, late_hosted.clone(), tunnel_mount))),
+                dns_names: vec![assignment.server_name.clone()],
+                ip_addresses: addresses,
+                tasks: tasks.clone(),
+            },
+        )?;
         plane.revoke(revocations(&assignment));
         // Set once, right here; nobody else has the cell to set it.
         let _ = late_plane.set(Arc::downgrade(&plane));
         let seat = Seat::new(cell.clouds.clone(), &assignment);
         let assignment = watch::Sender::new(assignment);
         tasks.spawn(announce(group.clone(), id, tunnels.clone(), cell.peers.clone()));
-        let hosted = Arc::new(Hosted { assignment, id, group, plane, tunnels, seat, tasks });
+        let hosted = Arc::new(Hosted {
+            assignment,
+            front,
+            archiving: Arc::new(Archiving::new()),
+            activity: Activity::new(),
+            temperatures: cell.temperatures,
+            dozing: parking_lot::Mutex::default(),
+            hold: CancellationToken::new(),
+            id,
+            group,
+            plane,
+            tunnels,
+            seat,
+            tasks,
+        });
+        if hosted.hibernated_by_person().is_none() {
+            hosted.allow_loops();
+        }
+        let _ = late_hosted.set(Arc::downgrade(&hosted));
         hosted.tasks.spawn(lead(hosted.clone(), cell.id.to_string(), cell.clock.clone()));
         Ok(hosted)
     }
@@ -160,7 +194,22 @@ impl Hosted {
     pub(crate) fn reassign(&self, assignment: Assignment) {
         self.plane.revoke(revocations(&assignment));
         self.seat.reassign(&assignment);
+        if assignment.hibernated.is_none() {
+            self.allow_loops();
+        }
         self.assignment.send_replace(assignment);
+    }
+    /// Their reason.
+    pub(crate) fn hibernated_by_person(&self) -> Option<String> {
+        self.assignment.borrow().hibernated.clone()
+    }
+    /// Lets a leader's loops run, even if a person has hibernated the cluster.
+    pub(crate) fn allow_loops(&self) {
+        self.hold.cancel();
+    }
+    /// Keeps it from hibernating by itself while the answer is held; `None` when it is too late for that.
+    pub(crate) fn keep_awake(&self) -> Option<InUse> {
+        self.activity.enter()
     }
     pub(crate) fn group(&self) -> &Group {
         &self.group
@@ -177,11 +226,18 @@ impl Hosted {
 
     /// Ends loops, tunnels and connections, then the group.
     pub(crate) async fn stop(&self, patience: Duration) {
+        self.front.stop.cancel();
+        self.stop_tasks(patience).await;
+        self.group.close().await;
+    }
+
+    /// Ends loops and tunnels.
+    pub(crate) async fn stop_tasks(&self, patience: Duration) {
         self.tunnels.close();
+        self.archiving.close(patience).await;
         if !self.tasks.stop(patience).await {
             tracing::warn!(tenant = %self.id(), "tasks still running after {patience:?}");
         }
-        self.group.close().await;
     }
 
     /// Kubeconfig without credentials, for `kube-public/cluster-info`.
@@ -198,14 +254,14 @@ impl Hosted {
     }
 }
 
-fn revocations(assignment: &Assignment) -> impl Iterator<Item = Revocation> + '_ {
+pub(crate) fn revocations(assignment: &Assignment) -> impl Iterator<Item = Revocation> + '_ {
     let revocation = |one: &Revoked| Revocation { user: one.user.clone(), before_ms: one.before_ms };
     assignment.revocations.iter().map(revocation)
 }
 
 /// Makes this cell's replica of a cluster that is new. The first of its cells makes the keys and the default
 /// objects, and the others get them from there.
-async fn make(cell: &Shared, assignment: &Assignment) -> Result<Group, HostError> {
+pub(crate) async fn make(cell: &Shared, assignment: &Assignment) -> Result<Group, HostError> {
     if !assignment.founding {
         return Err(HostError::NoData { store: cell.store.clone() });
     }
@@ -247,13 +303,19 @@ async fn keys(group: &Group) -> Result<ClusterPki, HostError> {
 
 /// Runs controllers and scheduler while this replica leads, under the term it leads in.
 async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock) {
+    hosted.hold.cancelled().await;
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, Tasks)> = None;
     loop {
-        let term = *leadership.borrow_and_update();
+        let leads = *leadership.borrow_and_update();
+        // Asked second: who leads has applied the restore that an earlier leader left half done.
+        let is_open = hosted.archiving.gate.is_open(hosted.group.space());
+        let term = leads.filter(|_| is_open);
         if running.as_ref().map(|(term, ..)| *term) != term {
             if let Some((term, stop, loops)) = running.take() {
-                tracing::info!(tenant = %hosted.id(), term = term.0, "leadership lost");
+                if leads != Some(term) {
+                    tracing::info!(tenant = %hosted.id(), term = term.0, "leadership lost");
+                }
                 stop.cancel();
                 loops.stop(Duration::from_secs(5)).await;
             }
@@ -262,8 +324,9 @@ async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock) {
                 running = Some(start_loops(&hosted, &holder, &clock, term));
             }
         }
-        if leadership.changed().await.is_err() {
-            return;
+        tokio::select! {
+            changed = leadership.changed() => if changed.is_err() { return },
+            () = hosted.archiving.gate.changed(is_open) => {}
         }
     }
 }
@@ -290,10 +353,6 @@ fn start_loops(
     let scheduler = tenant_scheduler::Config { holder: holder.to_owned() };
     let turns = hosted.plane.clone();
     let (id, clock) = (hosted.id(), clock.clone());
-    loops.spawn(turns.in_turn(keep(id, "scheduler", {
-        let (api_for, clock, stop) = (api_for.clone(), clock.clone(), stop.clone());
-        move || Scheduler::run(api_for("kube-scheduler"), clock.clone(), scheduler.clone(), stop.clone())
-    })));
     loops.spawn(turns.in_turn(keep(id, "roles", move || tenant_apiserver::renew_roles(roles.clone(), term))));
     loops.spawn(turns.in_turn(keep(id, "aggregation", move || {
         tenant_apiserver::keep_availability(aggregation.clone(), term)
@@ -302,10 +361,24 @@ fn start_loops(
         let (hosted, clock, stop) = (hosted.clone(), clock.clone(), stop.clone());
         move || Seat::lead(hosted.clone(), clock.clone(), term, stop.clone())
     })));
-    loops.spawn(turns.in_turn(keep(id, "controllers", {
-        let stop = stop.clone();
-        move || Controllers::run(api_for.clone(), clock.clone(), config.clone(), stop.clone())
-    })));
+    let start_active = {
+        let (loops, turns, clock) = (loops.clone(), turns.clone(), clock.clone());
+        move |agenda| {
+            let active = loops.child();
+            active.spawn(turns.in_turn(keep(id, "scheduler", {
+                let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active.stopping());
+                let config = scheduler.clone();
+                move || Scheduler::run(api_for("kube-scheduler"), clock.clone(), config.clone(), stop.clone())
+            })));
+            active.spawn(turns.in_turn(keep(id, "controllers", {
+                let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active.stopping());
+                let config = tenant_controllers::Config { agenda, ..config.clone() };
+                move || Controllers::run(api_for.clone(), clock.clone(), config.clone(), stop.clone())
+            })));
+            active
+        }
+    };
+    loops.spawn(turns.in_turn(doze::run(hosted.clone(), clock, start_active)));
     (term, stop, loops)
 }
 

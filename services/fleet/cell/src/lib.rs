@@ -1,6 +1,7 @@
 //! A process that hosts many clusters' control planes.
 //!
-//! [`Cell::start`] opens every cluster assigned to it, accepts clients (told apart by TLS server name) and
+//! [`Cell::start`] opens every cluster assigned to it that does not hibernate (`temperature`),
+//! accepts clients (told apart by TLS server name) and
 //! takes orders from the manager over gRPC. A cluster may have replicas on other cells (`peers`). Assignments
 //! are on its own disk, so it serves on when the manager is away. `hosted` is one cluster's life: group, API
 //! server, and on the Raft leader the controllers, the scheduler and the cloud loops.
@@ -8,18 +9,24 @@
 //! Not here: what a cluster is (`tenant/*`), how bytes are kept (`store/*`), who may have one (manager).
 
 mod accept;
+mod archive;
 mod assignments;
 mod cloud;
 mod hosted;
+pub mod inspect;
 mod join_tokens;
+mod keys;
+mod membership;
 mod peers;
+mod quota;
 mod rpc;
 mod signer;
+mod temperature;
 mod tunnels;
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,15 +38,18 @@ use base_net::tasks::Tasks;
 use futures::stream::{self, StreamExt};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use store_raft::{Host, HostConfig, KeyFile};
+use store_raft::{Host, HostConfig};
 use tenant_outbound::{Egress, NetworkError};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
-pub use assignments::{Assignment, AssignmentError, Replica};
+pub use archive::ArchiveConfig;
+pub use assignments::{Assignment, AssignmentError, Replica, Role};
 pub use cloud::ProviderConfig;
 pub use hosted::HostError;
+pub use membership::{Recovered, force_new_groups};
 pub use peers::certificate_name;
+pub use temperature::Temperatures;
 pub use tenant_outbound::EgressConfig;
 
 use assignments::Assignments;
@@ -73,11 +83,21 @@ pub struct Config {
     /// Where tenants' webhooks and the like may be, beyond the internet, and what of it is the provider's.
     #[serde(default)]
     pub egress: EgressConfig,
-    /// The provider's key, which wraps those that clusters' data is sealed with ([`KeyFile`]). `provider.key` in
+    /// The provider's key, which wraps those that clusters' data is sealed with. `provider.key` in
     /// the data folder, made at the first start, if it is not said; a copy of the disk is worth nothing without it
     /// if it is elsewhere.
     #[serde(default)]
     pub provider_key: Option<PathBuf>,
+    /// The Unix socket of a KMS v2 plug-in, which then has the provider's key; the file only unwraps what it wrapped
+    /// before.
+    #[serde(default)]
+    pub kms_plugin: Option<PathBuf>,
+    /// When idle clusters doze and hibernate.
+    #[serde(default)]
+    pub temperatures: Temperatures,
+    /// Where clusters are archived; they are not, if it is not said.
+    #[serde(default)]
+    pub archive: Option<ArchiveConfig>,
     pub ca_pem: String,
     pub cert_pem: String,
     pub key_pem: String,
@@ -107,18 +127,6 @@ pub enum CellError {
     Rpc(#[from] tonic::transport::Error),
 }
 
-/// The key as it is, or a new one while there is nothing yet that another one sealed.
-fn provider_key(config: &Config, store: &Path) -> Result<KeyFile, CellError> {
-    let path = config.provider_key.clone().unwrap_or_else(|| config.data_dir.join("provider.key"));
-    let found = match KeyFile::read(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !Host::is_sealed(store) => {
-            KeyFile::make(&path)
-        }
-        found => found,
-    };
-    found.map_err(|source| CellError::ProviderKey { path, source })
-}
-
 /// A running cell. Clones are handles.
 #[derive(Clone)]
 pub struct Cell {
@@ -133,15 +141,19 @@ pub(crate) struct Shared {
     /// Where the host keeps its log and checkpoints.
     pub(crate) store: PathBuf,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) archiver: Arc<archive::Archiver>,
     pub(crate) clock: SharedClock,
     pub(crate) assignments: Assignments,
     pub(crate) clouds: Arc<Clouds>,
     pub(crate) egress: Arc<Egress>,
+    pub(crate) keys: keys::Keys,
+    pub(crate) temperatures: Temperatures,
+    pub(crate) sleepers: temperature::Sleepers,
+    /// Those that are open.
     pub(crate) clusters: RwLock<HashMap<TenantId, Arc<Hosted>>>,
     /// Why what it should serve it does not; in memory, found out anew at every start.
     pub(crate) damaged: RwLock<HashMap<TenantId, String>>,
-    /// One order per cluster at a time. Entries stay: a mutex is smaller than the trouble of removing one
-    /// that somebody waits for.
+    /// One order per cluster at a time. Entries that nobody holds go with [`Shared::tidy`].
     orders: parking_lot::Mutex<HashMap<TenantId, Arc<Mutex<()>>>>,
     pub(crate) tasks: Tasks,
 }
@@ -156,7 +168,8 @@ impl Cell {
         let peers = Peers::new(&config, tasks);
         let mut host_config = HostConfig::new(config.id);
         host_config.transport = Some(peers.clone());
-        host_config.vault = Some(Arc::new(provider_key(&config, &store_dir)?));
+        let vault = keys::vault(&config, &store_dir)?;
+        host_config.vault = Some(vault.clone());
         let host = Host::open(&store_dir, host_config)
             .await
             .map_err(|source| CellError::Store { path: store_dir.clone(), source })?;
@@ -166,12 +179,16 @@ impl Cell {
             host,
             store: store_dir,
             peers,
+            archiver: archive::Archiver::new(&config, clock.clone())?,
             clock,
             assignments,
             clouds: clouds.clone(),
             egress: Egress::new(&config.egress)?,
+            temperatures: config.temperatures,
+            sleepers: temperature::Sleepers::new(),
             clusters: RwLock::default(),
             damaged: RwLock::default(),
+            keys: keys::Keys::new(vault),
             orders: parking_lot::Mutex::default(),
             tasks: tasks.clone(),
         });
@@ -192,6 +209,7 @@ impl Cell {
         let rpc_address = address_of(&rpc, config.rpc_listen)?;
         let api_address = address_of(&api, config.api_listen)?;
         shared.peers.listening(rpc_address);
+        shared.assignments.all().iter().for_each(|assignment| shared.resume_hibernation(assignment));
         // First: clusters with replicas elsewhere need one another to open.
         rpc::serve(rpc, &config, shared.clone(), tasks)?;
         shared.clone().open_all().await;
@@ -201,6 +219,12 @@ impl Cell {
             .ok();
         tasks.spawn(accept::run(api, door, shared.clone()));
         tasks.spawn(sweep(shared.clone()));
+        tasks.spawn(keys::retry(shared.clone()));
+        tasks.spawn(archive::run(shared.clone()));
+        tasks.spawn(membership::repair(shared.clone()));
+        tasks.spawn(temperature::doze::pack(shared.clone()));
+        tasks.spawn(temperature::hibernate::run(shared.clone()));
+        tasks.spawn(temperature::wake::run_timers(shared.clone()));
         tasks.spawn(clouds.describe());
         Ok(Cell { shared, rpc_address, api_address })
     }
@@ -217,7 +241,10 @@ impl Cell {
 
     /// Ends every cluster cleanly.
     pub async fn stop(&self) {
+        self.shared.sleepers.ids().into_iter().for_each(|id| self.shared.sleepers.remove(id));
         let clusters: Vec<_> = self.shared.clusters.write().drain().map(|(_, hosted)| hosted).collect();
+        let flushes = clusters.iter().map(|hosted| self.shared.archiver.flush_before_closing(hosted));
+        futures::future::join_all(flushes).await;
         stream::iter(clusters)
             .for_each_concurrent(OPENING_AT_ONCE, |hosted| async move { hosted.stop(STOP_PATIENCE).await })
             .await;
@@ -232,7 +259,7 @@ impl Shared {
         self.egress.refuse(replica.address.ip());
     }
 
-    /// A cluster that is being served.
+    /// A cluster that is open; [`Shared::awake`] is for those that hibernate as well.
     pub(crate) fn cluster(&self, id: TenantId) -> Option<Arc<Hosted>> {
         self.clusters.read().get(&id).cloned()
     }
@@ -242,6 +269,7 @@ impl Shared {
     async fn open_all(self: Arc<Shared>) {
         let held: HashSet<TenantId> = self.host.tenants().into_iter().collect();
         stream::iter(self.assignments.all())
+            .filter(|assignment| std::future::ready(!self.is_hibernated(assignment.cluster)))
             .for_each_concurrent(OPENING_AT_ONCE, |assignment| {
                 let shared = self.clone();
                 let held = held.contains(&assignment.cluster);
@@ -268,6 +296,12 @@ impl Shared {
         let id = assignment.cluster;
         let order = self.order(id);
         let _order = order.lock().await;
+        if self.is_hibernated(id) {
+            // Where this fails, so does what follows, which says why.
+            let _ = self.awake_in_order(id).await;
+            // Or after a crash it would hibernate on, with an assignment that nothing has acted on.
+            let _ = self.host.remove_header(id).await;
+        }
         if let Some(hosted) = self.cluster(id) {
             for replica in &assignment.replicas {
                 self.introduce(replica);
@@ -275,16 +309,33 @@ impl Shared {
             // An order that was overtaken on its way is not obeyed any more.
             if assignment.generation > hosted.assignment().generation {
                 self.assignments.put(&assignment)?;
+                let is_to_hibernate =
+                    assignment.hibernated.is_some() && hosted.hibernated_by_person().is_none();
+                membership::introduce(self, &assignment);
                 hosted.reassign(assignment);
+                if is_to_hibernate {
+                    temperature::hibernate::at_once(self, &hosted).await;
+                }
             }
             return Ok(hosted);
         }
+        // Nor by a replica that is still being made.
+        let newer = self.assignments.get(id).filter(|known| known.generation > assignment.generation);
+        let assignment = newer.unwrap_or(assignment);
         // Written down first: a group without an assignment would never be found again.
         self.assignments.put(&assignment)?;
+        self.open(assignment).await
+    }
+
+    /// Opens a cluster that is not, under its order lock.
+    async fn open(&self, assignment: Assignment) -> Result<Arc<Hosted>, HostError> {
+        let id = assignment.cluster;
         let opened = Hosted::open(self, assignment).await;
         let hosted = opened.inspect_err(|error| self.note_damage(id, error))?;
         self.damaged.write().remove(&id);
         self.clusters.write().insert(id, hosted.clone());
+        self.woken(id);
+        self.keys.awaited.write().remove(&id);
         Ok(hosted)
     }
 
@@ -292,6 +343,12 @@ impl Shared {
     pub(crate) async fn remove(&self, id: TenantId) -> Result<(), HostError> {
         let order = self.order(id);
         let _order = order.lock().await;
+        self.remove_in_order(id).await
+    }
+
+    /// The same under its order lock.
+    async fn remove_in_order(&self, id: TenantId) -> Result<(), HostError> {
+        self.sleepers.remove(id);
         let hosted = self.clusters.write().remove(&id);
         if let Some(hosted) = hosted {
             hosted.stop(STOP_PATIENCE).await;
@@ -302,19 +359,32 @@ impl Shared {
             Err(error) => return Err(error.into()),
         }
         self.assignments.remove(id)?;
+        self.keys.awaited.write().remove(&id);
         self.damaged.write().remove(&id);
         Ok(())
     }
 
-    /// Remembers what only an operator can mend; the rest passes, or is answered to whoever asked.
+    /// Remembers what only peers or an operator can mend; the rest passes, or is answered to whoever asked.
     fn note_damage(&self, id: TenantId, error: &HostError) {
-        if error.is_damage() {
+        if let Some(why) = keys::missing(error) {
+            self.keys.awaited.write().insert(id, why);
+        } else if error.is_damage() {
+            self.keys.awaited.write().remove(&id);
             self.damaged.write().insert(id, format!("{}; {}", error.in_full(), HostError::ADVICE));
+        } else if matches!(error, HostError::Joining(_)) {
+            self.damaged.write().insert(id, error.in_full());
         }
     }
 
     fn order(&self, id: TenantId) -> Arc<Mutex<()>> {
         self.orders.lock().entry(id).or_default().clone()
+    }
+
+    /// Gives back what clusters that are gone or hibernate have left in the maps.
+    fn tidy(&self) {
+        let mut orders = self.orders.lock();
+        orders.retain(|_, order| Arc::strong_count(order) > 1);
+        orders.shrink_to(OPENING_AT_ONCE);
     }
 }
 

@@ -8,12 +8,17 @@ use base_ids::{Slug, TenantId};
 use base_net::tasks::Tasks;
 use cloud_controllers::Pool;
 use fleet_rpc::cell_server::{Cell, CellServer};
+use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
-    AssignClusterRequest, AssignClusterResponse, ClusterReport, CreateJoinTokenRequest,
-    CreateJoinTokenResponse, DeleteJoinTokenRequest, DeleteJoinTokenResponse, DrainClusterRequest,
-    DrainClusterResponse, HealthRequest, HealthResponse, IssueCredentialRequest, IssueCredentialResponse,
-    IssueTokenRequest, IssueTokenResponse, LedCluster, ListJoinTokensRequest, ListJoinTokensResponse,
-    RemoveClusterRequest, RemoveClusterResponse, ReportRequest, ReportResponse,
+    ArchivedState, AssignClusterRequest, AssignClusterResponse, ClusterReport, CreateJoinTokenRequest,
+    CreateJoinTokenResponse, DeleteJoinTokenRequest, DeleteJoinTokenResponse, DestroyArchiveRequest,
+    DestroyArchiveResponse, DrainClusterRequest, DrainClusterResponse, HealthRequest, HealthResponse,
+    IssueCredentialRequest, IssueCredentialResponse, IssueTokenRequest, IssueTokenResponse, LedCluster,
+    ListJoinTokensRequest, ListJoinTokensResponse, ListRestorePointsRequest, ListRestorePointsResponse,
+    RemoveClusterRequest, RemoveClusterResponse, ReportRequest, ReportResponse, RestoreClusterRequest,
+    RestoreClusterResponse, RewrapKeysRequest, RewrapKeysResponse, RotateDataKeyRequest,
+    RotateDataKeyResponse, StoreRequest, StoreResponse, VerifyRestorePointRequest, WakeClusterRequest,
+    WakeClusterResponse,
 };
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
@@ -22,11 +27,13 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument;
 use x509_parser::prelude::FromDer;
 
-use crate::assignments::{Replica, Revoked};
+use crate::archive;
+use crate::assignments::{Replica, Revoked, Role};
 use crate::hosted::Hosted;
 use crate::join_tokens;
+use crate::membership::MembershipService;
 use crate::peers::{KEEP_ALIVE, PeerService};
-use crate::{Assignment, CellError, Config, HostError, Shared};
+use crate::{Assignment, CellError, Config, HostError, Shared, keys, quota};
 
 /// The common name that the fleet's CA gives to managers and to nobody else.
 const MANAGER: &str = "manager";
@@ -53,6 +60,7 @@ pub(crate) fn serve(
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(PeerService::server(shared.clone()))
+        .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))
         .add_service(CellServer::with_interceptor(Orders(shared), managers_only));
     let stop = tasks.stopping();
     tasks.spawn(async move {
@@ -82,11 +90,14 @@ fn managers_only(request: Request<()>) -> Result<Request<()>, Status> {
 struct Orders(Arc<Shared>);
 
 impl Orders {
-    fn hosted(&self, id: &str) -> Result<Arc<Hosted>, Status> {
+    async fn hosted(&self, id: &str) -> Result<Arc<Hosted>, Status> {
         let id = cluster_id(id)?;
-        self.0.cluster(id).ok_or_else(|| match self.0.damaged.read().get(&id) {
+        self.0.awake(id).await.map_err(refuse)?.ok_or_else(|| match self.0.damaged.read().get(&id) {
             Some(why) => Status::data_loss(why.clone()),
-            None => Status::not_found("this cell does not serve that cluster"),
+            None => match self.0.keys.awaited.read().get(&id) {
+                Some(why) => keys::unavailable(why.clone()),
+                None => Status::not_found("this cell does not serve that cluster"),
+            },
         })
     }
 }
@@ -100,6 +111,9 @@ impl Cell for Orders {
         let assignment =
             request.into_inner().assignment.ok_or_else(|| Status::invalid_argument("no assignment"))?;
         let assignment = parse(assignment)?;
+        if let Some(ca_pem) = self.0.assign_hibernated(&assignment).await.map_err(refuse)? {
+            return Ok(Response::new(AssignClusterResponse { ca_pem }));
+        }
         let cell = self.0.clone();
         let hosted = to_the_end(async move { cell.assign(assignment).await }).await?;
         Ok(Response::new(AssignClusterResponse { ca_pem: hosted.plane().pki().ca_pem().to_owned() }))
@@ -115,12 +129,20 @@ impl Cell for Orders {
         Ok(Response::new(RemoveClusterResponse {}))
     }
 
+    async fn wake_cluster(
+        &self,
+        request: Request<WakeClusterRequest>,
+    ) -> Result<Response<WakeClusterResponse>, Status> {
+        self.hosted(&request.into_inner().cluster_id).await?;
+        Ok(Response::new(WakeClusterResponse {}))
+    }
+
     async fn issue_credential(
         &self,
         request: Request<IssueCredentialRequest>,
     ) -> Result<Response<IssueCredentialResponse>, Status> {
         let request = request.into_inner();
-        let hosted = self.hosted(&request.cluster_id)?;
+        let hosted = self.hosted(&request.cluster_id).await?;
         let lifetime = Duration::from_secs(request.lifetime_seconds).min(LONGEST_CREDENTIAL);
         let pki = hosted.plane().pki();
         let groups: Vec<&str> = request.groups.iter().map(String::as_str).collect();
@@ -139,7 +161,7 @@ impl Cell for Orders {
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
         let request = request.into_inner();
-        let hosted = self.hosted(&request.cluster_id)?;
+        let hosted = self.hosted(&request.cluster_id).await?;
         let lifetime = Duration::from_secs(request.lifetime_seconds);
         let now = self.0.clock.now();
         let made = join_tokens::create_for(&hosted, now, lifetime, &request.description, &request.request_id)
@@ -151,7 +173,7 @@ impl Cell for Orders {
         &self,
         request: Request<ListJoinTokensRequest>,
     ) -> Result<Response<ListJoinTokensResponse>, Status> {
-        let hosted = self.hosted(&request.into_inner().cluster_id)?;
+        let hosted = self.hosted(&request.into_inner().cluster_id).await?;
         Ok(Response::new(ListJoinTokensResponse { tokens: join_tokens::list(&hosted).await? }))
     }
 
@@ -160,7 +182,7 @@ impl Cell for Orders {
         request: Request<DeleteJoinTokenRequest>,
     ) -> Result<Response<DeleteJoinTokenResponse>, Status> {
         let request = request.into_inner();
-        let hosted = self.hosted(&request.cluster_id)?;
+        let hosted = self.hosted(&request.cluster_id).await?;
         let found = join_tokens::delete(&hosted, &request.id).await?;
         Ok(Response::new(DeleteJoinTokenResponse { found }))
     }
@@ -170,7 +192,7 @@ impl Cell for Orders {
         request: Request<IssueTokenRequest>,
     ) -> Result<Response<IssueTokenResponse>, Status> {
         let request = request.into_inner();
-        let hosted = self.hosted(&request.cluster_id)?;
+        let hosted = self.hosted(&request.cluster_id).await?;
         let pki = hosted.plane().pki();
         let seconds = i64::try_from(request.lifetime_seconds).unwrap_or(i64::MAX);
         let now = self.0.clock.now();
@@ -188,15 +210,53 @@ impl Cell for Orders {
         &self,
         request: Request<DrainClusterRequest>,
     ) -> Result<Response<DrainClusterResponse>, Status> {
-        let hosted = self.hosted(&request.into_inner().cluster_id)?;
+        let hosted = self.hosted(&request.into_inner().cluster_id).await?;
         let Some(term) = *hosted.group().leadership().borrow() else {
             return Err(Status::failed_precondition("another replica leads this cluster"));
         };
+        let _awake = hosted.keep_awake();
+        hosted.allow_loops();
         let drained = hosted.seat().drain(hosted.group(), &self.0.clock, term).await;
         drained.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
+    async fn list_restore_points(
+        &self,
+        request: Request<ListRestorePointsRequest>,
+    ) -> Result<Response<ListRestorePointsResponse>, Status> {
+        archive::orders::list(&self.0, cluster_id(&request.into_inner().cluster_id)?).await.map(Response::new)
+    }
+
+    async fn verify_restore_point(
+        &self,
+        request: Request<VerifyRestorePointRequest>,
+    ) -> Result<Response<ArchivedState>, Status> {
+        let request = request.into_inner();
+        archive::orders::verify(&self.0, cluster_id(&request.cluster_id)?, request.point)
+            .await
+            .map(Response::new)
+    }
+
+    async fn restore_cluster(
+        &self,
+        request: Request<RestoreClusterRequest>,
+    ) -> Result<Response<RestoreClusterResponse>, Status> {
+        let request = request.into_inner();
+        let hosted = self.hosted(&request.cluster_id).await?;
+        archive::orders::restore(&self.0, hosted, request).await.map(Response::new)
+    }
+
+    async fn destroy_archive(
+        &self,
+        request: Request<DestroyArchiveRequest>,
+    ) -> Result<Response<DestroyArchiveResponse>, Status> {
+        let destroyed =
+            archive::orders::destroy(&self.0, cluster_id(&request.into_inner().cluster_id)?).await?;
+        Ok(Response::new(DestroyArchiveResponse { destroyed }))
+    }
+
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
+        let (dozing, hibernated) = self.0.dozing_and_hibernated();
         let clusters = self.0.clusters.read();
         let leads = clusters.iter().filter_map(|(id, hosted)| {
             let term = (*hosted.group().leadership().borrow())?;
@@ -204,11 +264,41 @@ impl Cell for Orders {
             (hosted.group().cells().len() > 1)
                 .then(|| LedCluster { cluster_id: id.to_string(), term: term.0 })
         });
-        Ok(Response::new(HealthResponse { leads: leads.collect() }))
+        Ok(Response::new(HealthResponse { leads: leads.collect(), dozing, hibernated }))
+    }
+
+    async fn store(&self, request: Request<StoreRequest>) -> Result<Response<StoreResponse>, Status> {
+        let request = request.into_inner();
+        let hosted = self.hosted(&request.cluster_id).await?;
+        quota::answer(hosted.group(), &request, self.0.clock.now().as_millisecond()).await.map(Response::new)
+    }
+
+    async fn rotate_data_key(
+        &self,
+        request: Request<RotateDataKeyRequest>,
+    ) -> Result<Response<RotateDataKeyResponse>, Status> {
+        let hosted = self.hosted(&request.into_inner().cluster_id).await?;
+        let host = self.0.host.clone();
+        let rotate = async move {
+            let _awake = hosted.keep_awake();
+            host.rotate_key(hosted.id()).await?;
+            tracing::info!(tenant = %hosted.id(), "data key rotated");
+            Ok(RotateDataKeyResponse {})
+        };
+        to_the_end(rotate).await.map(Response::new)
+    }
+
+    async fn rewrap_keys(
+        &self,
+        request: Request<RewrapKeysRequest>,
+    ) -> Result<Response<RewrapKeysResponse>, Status> {
+        let after = request.into_inner().after.as_deref().map(cluster_id).transpose()?;
+        keys::rewrap(&self.0, after).await.map(Response::new)
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
         let only: HashSet<String> = request.into_inner().cluster_ids.into_iter().collect();
+        let hibernated = self.0.hibernated_reports(&only);
         let clusters = self.0.clusters.read();
         let asked = clusters.iter().filter(|(id, _)| only.is_empty() || only.contains(&id.to_string()));
         let reports = asked.map(|(id, hosted)| {
@@ -235,7 +325,7 @@ impl Cell for Orders {
         });
         let problems = problems.filter(|one| only.is_empty() || only.contains(&one.cluster_id));
         Ok(Response::new(ReportResponse {
-            clusters: reports.chain(problems).collect(),
+            clusters: reports.chain(hibernated).chain(problems).chain(self.0.keys.reports(&only)).collect(),
             providers: self.0.clouds.report(),
         }))
     }
@@ -259,6 +349,11 @@ fn parse(given: fleet_rpc::Assignment) -> Result<Assignment, Status> {
         Ok(Replica {
             cell: given.cell_id.parse().map_err(|error: base_ids::ParseIdError| invalid(&error))?,
             address: given.cell_address.parse().map_err(|error| invalid(&error))?,
+            role: match given.role() {
+                fleet_rpc::replica::Role::Member => Role::Member,
+                fleet_rpc::replica::Role::Joining => Role::Joining,
+                fleet_rpc::replica::Role::Leaving => Role::Leaving,
+            },
         })
     };
     Ok(Assignment {
@@ -275,6 +370,7 @@ fn parse(given: fleet_rpc::Assignment) -> Result<Assignment, Status> {
         generation: given.generation,
         replicas: given.replicas.iter().map(replica).collect::<Result<_, _>>()?,
         founding: given.founding,
+        hibernated: given.hibernated,
         revocations: given
             .revocations
             .into_iter()
@@ -309,7 +405,7 @@ fn cluster_id(text: &str) -> Result<TenantId, Status> {
 
 /// Carries an order out to its end, whether or not whoever gave it still listens. One that stopped anywhere could
 /// leave something behind that goes on: a data key on its way to the disk, that comes after the next attempt's.
-async fn to_the_end<T: Send + 'static>(
+pub(crate) async fn to_the_end<T: Send + 'static>(
     order: impl Future<Output = Result<T, HostError>> + Send + 'static,
 ) -> Result<T, Status> {
     match tokio::spawn(order.in_current_span()).await {
@@ -321,6 +417,9 @@ async fn to_the_end<T: Send + 'static>(
 fn refuse(error: HostError) -> Status {
     tracing::error!(error = &error as &dyn std::error::Error, "order not carried out");
     // The manager's operators read this far from the cell's log.
+    if let Some(why) = keys::missing(&error) {
+        return keys::unavailable(why);
+    }
     if error.is_damage() {
         return Status::data_loss(format!("{}; {}", error.in_full(), HostError::ADVICE));
     }

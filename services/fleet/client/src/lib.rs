@@ -6,9 +6,12 @@
 //!
 //! Not here: reaching a cluster itself; that is what its kubeconfig is for.
 
+mod archive;
 pub mod events;
 mod identity;
 mod lifecycle;
+mod membership;
+mod store;
 mod wait;
 
 use std::time::{Duration, Instant};

@@ -2,9 +2,9 @@
 
 use base_ids::{OperationId, Slug, TenantId};
 use fleet_model::{
-    Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool, JoinToken,
-    JoinTokenInfo, Kubeconfig, MachineType, NodePool, NodePoolRef, Operation, OperationState, Receipt,
-    UpdateCluster, UpdateNodePool, Version,
+    Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool, Hibernation,
+    JoinToken, JoinTokenInfo, Kubeconfig, MachineType, NodePool, NodePoolRef, Operation, OperationState,
+    Receipt, UpdateCluster, UpdateNodePool, Version,
 };
 
 use crate::{Client, ClientError, segment};
@@ -36,6 +36,19 @@ impl Client {
         change: &UpdateCluster,
     ) -> Result<Cluster> {
         self.patch(&at(org, cluster), change).await
+    }
+    /// Its clients get 503 and the reason until [`Client::wake_cluster`].
+    pub async fn hibernate_cluster(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &Hibernation,
+    ) -> Result<Cluster> {
+        self.post(&format!("{}/hibernate", at(org, cluster)), Some(request)).await
+    }
+    /// Whether a person hibernated it or it did so by itself.
+    pub async fn wake_cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
+        self.post(&format!("{}/wake", at(org, cluster)), None::<&()>).await
     }
     /// Begins the deletion; [`Client::finished`] waits for its end.
     pub async fn delete_cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Operation> {
@@ -139,6 +152,6 @@ impl Client {
     }
 }
 
-fn at(org: &Slug, cluster: impl Into<ClusterRef>) -> String {
+pub(crate) fn at(org: &Slug, cluster: impl Into<ClusterRef>) -> String {
     format!("/api/v1/organizations/{org}/clusters/{}", cluster.into())
 }

@@ -102,6 +102,12 @@ impl From<DbError> for Failure {
 impl From<DriveError> for Failure {
     fn from(error: DriveError) -> Failure {
         match error {
+            DriveError::Cell(status) if status.metadata().contains_key(fleet_rpc::KEY_UNAVAILABLE) => {
+                tracing::error!(why = status.message(), "asked for a cluster whose key is not available");
+                let why =
+                    "the cluster's encryption key is not available; it is served again once the key is back";
+                Failure::Unavailable(why.to_owned())
+            }
             // Where and what to do names files, and is the operator's.
             DriveError::Cell(status) if status.code() == tonic::Code::DataLoss => {
                 tracing::error!(why = status.message(), "asked for a cluster whose data is damaged");
@@ -117,6 +123,8 @@ impl From<DriveError> for Failure {
                 tracing::warn!(error = &error as &dyn std::error::Error, "no cell answered for a request");
                 Failure::Unavailable("the cluster's cell does not answer; try again".to_owned())
             }
+            DriveError::Archive { why, transient: true } => Failure::Unavailable(why),
+            DriveError::Archive { why, transient: false } => Failure::Conflict(why),
             other => Failure::Internal(Box::new(other)),
         }
     }

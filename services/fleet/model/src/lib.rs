@@ -5,14 +5,18 @@
 //!
 //! Not here: SQL, HTTP, gRPC.
 
+pub mod archive;
 mod cluster;
 pub mod identity;
 pub mod labels;
+pub mod membership;
 mod operation;
 pub mod placement;
 mod pool;
 mod problem;
 mod reference;
+pub mod store;
+mod temperature;
 
 pub use cluster::{
     Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
@@ -25,6 +29,7 @@ pub use pool::{
 };
 pub use problem::{FieldProblem, Problem, pointer_step};
 pub use reference::{ClusterRef, NodePoolRef, looks_like_id};
+pub use temperature::{Hibernation, Temperature};
 
 pub use identity::{
     AcceptInvitation, ChangePassword, CreateMember, CreateSession, Email, Hidden, Identity, Member,
@@ -205,4 +210,9 @@ pub struct CellInfo {
     pub clusters: u32,
     /// The cell answered when last asked.
     pub reachable: bool,
+    #[serde(default)]
+    pub state: membership::CellState,
+    /// Clusters of several replicas that it leads.
+    #[serde(default)]
+    pub leaders: u32,
 }

@@ -30,6 +30,7 @@ use crate::connection::PeerCertificates;
 use crate::flow::{self, Classified, Rejected};
 use crate::metrics::{Answered, GaugeGuard, RequestLabels, system_client, verb_label};
 use crate::negotiate::Accept;
+use crate::past::Admitted;
 use crate::plane::ControlPlane;
 use crate::query::{self, Query};
 use crate::request::RequestInfo;
@@ -196,7 +197,10 @@ async fn process(
     // Upstream looks at it before it looks at who asks; what lasts has a time of its own.
     let lasts = arrival.running.is_some();
     let limit = if lasts { REQUEST_TIMEOUT } else { time_limit(&arrival.query)? };
-    let user = authenticate(&plane, peer, arrival.request.headers(), &span)?;
+    let user = match arrival.request.extensions().get() {
+        Some(Admitted(user)) => user.clone(),
+        None => authenticate(&plane, peer, arrival.request.headers(), &span)?,
+    };
     let headers = arrival.request.headers();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     base_telemetry::continue_trace(&span, header, trust(&user));

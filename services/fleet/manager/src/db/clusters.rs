@@ -3,11 +3,12 @@
 use base_clock::Timestamp;
 use base_ids::{CellId, OrgId, TenantId};
 use fleet_model::{
-    Cluster, ClusterRef, ClusterState, Operation, OperationKind, OperationState, Receipt, ReceiptResource,
-    server_name,
+    Cluster, ClusterRef, ClusterState, Hibernation, Operation, OperationKind, OperationState, Receipt,
+    ReceiptResource, Temperature, server_name,
 };
 
 use super::operations::{OperationRow, insert_operation};
+use super::origins::{Origin, insert_origin};
 use super::{Db, DbError, Read, Row, json, sql, undecodable};
 use crate::lifecycle::plan::ClusterRow;
 
@@ -15,11 +16,10 @@ use crate::lifecycle::plan::ClusterRow;
 macro_rules! select_clusters {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT c.id, c.name, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider,
+            "SELECT c.id, c.name, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider, c.hibernated,
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
-                 (SELECT cell_id FROM cluster_replicas r WHERE r.cluster_id = c.id AND r.number = 1) AS cell_1,
-                 (SELECT cell_id FROM cluster_replicas r WHERE r.cluster_id = c.id AND r.number = 2) AS cell_2,
-                 (SELECT cell_id FROM cluster_replicas r WHERE r.cluster_id = c.id AND r.number = 3) AS cell_3,
+                 c.replicas, (SELECT string_agg(r.cell_id, ' ' ORDER BY r.number) FROM cluster_replicas r
+                  WHERE r.cluster_id = c.id) AS cells,
                  (SELECT MAX(running.id) FROM operations running
                   WHERE running.cluster_id = c.id AND running.state = 'running'
                       AND running.node_pool_id IS NULL) AS operation
@@ -33,21 +33,17 @@ impl Read for Cluster {
     fn read(row: &Row) -> Result<Cluster, sqlx::Error> {
         let id: TenantId = row.parsed("id")?;
         let state = row.text("state")?;
-        let mut cells = Vec::new();
-        // Up to three columns instead of an aggregate, for which the databases have different words.
-        for column in ["cell_1", "cell_2", "cell_3"] {
-            if row.maybe_text(column)?.is_some() {
-                cells.push(row.parsed(column)?);
-            }
-        }
+        let hibernation = row.maybe_text("hibernated")?.map(|reason| Hibernation { reason });
         Ok(Cluster {
             id,
+            temperature: if hibernation.is_some() { Temperature::Hibernated } else { Temperature::Active },
+            hibernation,
             organization: row.parsed("organization")?,
             name: row.parsed("name")?,
             state: ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))?,
             kubernetes_version: row.text("kubernetes_version")?,
-            replicas: u8::try_from(cells.len()).unwrap_or(u8::MAX),
-            cells,
+            replicas: super::membership::wanted(row)?,
+            cells: super::membership::cells(row, "cells")?,
             provider: row.text("provider")?,
             labels: row.json("labels")?,
             operation: row.maybe_parsed("operation")?,
@@ -106,13 +102,14 @@ impl Db {
         organization: OrgId,
         cluster: &Cluster,
         operation: &OperationRow,
+        origin: Option<Origin>,
     ) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
-                      provider)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)")
+                      provider, replicas)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)")
             .bind(cluster.id)
             .bind(organization)
             .bind(&cluster.name)
@@ -121,7 +118,8 @@ impl Db {
             .bind(cluster.cells.first().copied())
             .bind(cluster.created_at)
             .bind(json(&cluster.labels))
-            .bind(&cluster.provider),
+            .bind(&cluster.provider)
+            .bind(u32::from(cluster.replicas)),
         )
         .await?;
         for (number, cell) in (1_i64..).zip(&cluster.cells) {
@@ -132,6 +130,9 @@ impl Db {
                     .bind(*cell),
             )
             .await?;
+        }
+        if let Some(origin) = origin {
+            insert_origin(&mut tx, cluster.id, origin).await?;
         }
         insert_operation(&mut tx, operation).await?;
         tx.commit().await
@@ -197,11 +198,21 @@ impl Db {
         self.run(again.bind(id)).await.map(drop)
     }
 
+    /// Hibernates it for `reason`, or ends that; false unless it is ready. Its cells have to hear of it.
+    pub(crate) async fn set_hibernation(&self, id: TenantId, reason: Option<&str>) -> Result<bool, DbError> {
+        let set = sql("UPDATE clusters SET hibernated = $2, generation = generation + 1
+             WHERE id = $1 AND state = 'ready'");
+        Ok(self.run(set.bind(id).bind(reason)).await? > 0)
+    }
+
     /// Clusters that are not where they should be, oldest first.
     pub(crate) async fn unfinished_clusters(&self, limit: i64) -> Result<Vec<TenantId>, DbError> {
         let rows: Vec<IdRow> = self
             .all(
-                sql("SELECT id FROM clusters WHERE state <> 'ready' OR assigned_generation < generation
+                // Each half has an index; with OR, every round would read every row.
+                sql("SELECT id FROM (
+                         SELECT id FROM clusters WHERE state <> 'ready'
+                         UNION SELECT id FROM clusters WHERE assigned_generation < generation) unfinished
                      ORDER BY id LIMIT $1")
                 .bind(limit),
             )

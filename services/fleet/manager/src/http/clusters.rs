@@ -7,6 +7,7 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use base_ids::{CellId, OperationId, OrgId, Slug, TenantId};
 use fleet_model::labels::check_labels;
+use fleet_model::membership::{CellState, check_replicas};
 use fleet_model::placement::{Candidate, PlacementError, place};
 use fleet_model::{
     Cluster, ClusterState, CreateCluster, DEFAULT_VERSION, Operation, OperationKind, OperationState,
@@ -19,7 +20,7 @@ use super::extract::{NewId, PageQuery, page};
 use super::pools::check_plain;
 use super::{Answer, Shared};
 use crate::State;
-use crate::db::{DbError, Deletion, OperationRow};
+use crate::db::{DbError, Deletion, OperationRow, Origin};
 use crate::lifecycle::driver;
 use crate::observe;
 use crate::problem::{Failure, Faults};
@@ -40,6 +41,7 @@ pub(super) const PATCH_TRIES: usize = 5;
 pub(super) async fn list(state: Shared, at: InOrganization, query: PageQuery) -> Answer<Json<Page<Cluster>>> {
     let limit = query.limit()?;
     let items = state.db.clusters(at.organization.id, at.only(), query.after(), limit + 1).await?;
+    let items = items.into_iter().map(|cluster| state.temperatures.of(cluster)).collect();
     Ok(page(items, limit, |item| item.name.to_string()))
 }
 
@@ -56,12 +58,23 @@ pub(super) async fn create(
     new: NewId,
     Body(request): Body<CreateCluster>,
 ) -> Answer<(StatusCode, HeaderMap, Json<Cluster>)> {
+    create_from(state, at, new, request, None).await
+}
+
+/// Creates a cluster; one with an `origin` is filled from there before it is ready.
+pub(super) async fn create_from(
+    state: Shared,
+    at: InOrganization,
+    new: NewId,
+    request: CreateCluster,
+    origin: Option<Origin>,
+) -> Answer<(StatusCode, HeaderMap, Json<Cluster>)> {
     check(&request)?;
     let id = TenantId::from_uuid(new.id);
     let began = if new.again && state.db.cluster_row(id).await?.is_some() {
         None
     } else {
-        insert(&state, &at.organization, id, request).await?
+        insert(&state, &at.organization, id, request, origin).await?
     };
     // On a task of its own: whoever hangs up does not stop it.
     let driven = drive_soon(&state, id);
@@ -80,9 +93,7 @@ fn check(request: &CreateCluster) -> Answer<()> {
         let fault = format!("{version:?} is not offered; {DEFAULT_VERSION} is");
         faults.note::<(), _>("/kubernetes_version", Err(fault));
     }
-    if let Some(replicas) = request.replicas.filter(|replicas| !matches!(replicas, 1 | 3)) {
-        faults.note::<(), _>("/replicas", Err(format!("a cluster has 1 or 3, not {replicas}")));
-    }
+    faults.note("/replicas", request.replicas.map_or(Ok(()), check_replicas));
     faults.note("/provider", request.provider.as_deref().map_or(Ok(()), check_plain));
     faults.none()
 }
@@ -94,6 +105,7 @@ async fn insert(
     organization: &Organization,
     id: TenantId,
     request: CreateCluster,
+    origin: Option<Origin>,
 ) -> Answer<Option<OperationId>> {
     let replicas = request.replicas.unwrap_or(1);
     let cells = room_for(state, replicas).await?;
@@ -114,6 +126,8 @@ async fn insert(
         organization: organization.name.clone(),
         name: request.name,
         state: ClusterState::Creating,
+        temperature: fleet_model::Temperature::Active,
+        hibernation: None,
         kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),
         replicas,
         cells,
@@ -124,7 +138,7 @@ async fn insert(
         created_at: state.now(),
     };
     let operation = begin(state, organization.id, OperationKind::ClusterCreate, &cluster);
-    match state.db.insert_cluster(organization.id, &cluster, &operation).await {
+    match state.db.insert_cluster(organization.id, &cluster, &operation, origin).await {
         Ok(()) => {
             state.changes.touch();
             Ok(Some(operation.operation.id))
@@ -139,8 +153,8 @@ async fn insert(
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "get_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Cluster), (status = 401, body = Problem), (status = 404, body = Problem)))]
-pub(super) async fn get(at: InCluster) -> Answer<Json<Cluster>> {
-    Ok(Json(at.cluster))
+pub(super) async fn get(state: Shared, at: InCluster) -> Answer<Json<Cluster>> {
+    Ok(Json(state.temperatures.of(at.cluster)))
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "update_cluster",
@@ -154,7 +168,7 @@ pub(super) async fn update(
     at: InCluster,
     Body(change): Body<UpdateCluster>,
 ) -> Answer<Json<Cluster>> {
-    let mut before = at.cluster;
+    let mut before = state.temperatures.of(at.cluster);
     // A patch is about what is there when it is written: whoever was quicker has changed that.
     for _ in 0..PATCH_TRIES {
         let mut after = before.clone();
@@ -241,14 +255,20 @@ async fn choose_cells(state: &State, replicas: u8) -> Result<Result<Vec<CellId>,
             id: cell.id,
             reachable: state.observed.is_reachable(cell.id),
             clusters: cell.clusters,
-            capacity: cell.capacity,
+            capacity: if cell.state == CellState::Active { cell.capacity } else { 0 },
         })
         .collect();
-    Ok(place(&candidates, replicas))
+    Ok(place(&candidates, replicas).map(|mut chosen| {
+        // The first one founds the group and leads it, so cells that fill up alike take turns.
+        let first = candidates.iter().find(|cell| Some(&cell.id) == chosen.first());
+        let turn = first.map_or(0, |cell| cell.clusters as usize % chosen.len());
+        chosen.rotate_left(turn);
+        chosen
+    }))
 }
 
 /// An operation that begins now, on a cluster.
-pub(super) fn begin(
+pub(crate) fn begin(
     state: &State,
     organization_id: OrgId,
     kind: OperationKind,
@@ -282,7 +302,7 @@ pub(super) fn named(id: OperationId) -> HeaderMap {
 }
 
 /// Has the cluster's next steps taken now rather than at the driver's next round.
-pub(super) fn drive_soon(state: &Arc<State>, id: TenantId) -> tokio::task::JoinHandle<()> {
+pub(crate) fn drive_soon(state: &Arc<State>, id: TenantId) -> tokio::task::JoinHandle<()> {
     let state = state.clone();
     tokio::spawn(async move {
         if let Err(error) = driver::drive(&state, id).await {

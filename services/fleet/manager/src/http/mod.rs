@@ -7,14 +7,17 @@
 //! Not here: the console's files (`fleet-console`), which are what every path is that is no route.
 
 mod access;
+mod archive;
 mod body;
-mod clusters;
+pub(crate) mod clusters;
 mod events;
 mod extract;
 mod fleet;
+mod hibernation;
 pub(crate) mod idempotency;
 mod joining;
 mod members;
+mod membership;
 pub(crate) mod openapi;
 mod operations;
 mod organizations;
@@ -22,6 +25,7 @@ mod pools;
 mod proxy;
 pub(crate) mod routes;
 mod session;
+mod store;
 mod tokens;
 
 use std::io::Cursor;

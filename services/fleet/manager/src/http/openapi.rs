@@ -17,7 +17,8 @@ use utoipa::{Modify, OpenApi as Derive};
 use super::access::COOKIE;
 use super::routes::{self, Need, Route};
 use super::{
-    clusters, events, fleet, joining, members, operations, organizations, pools, proxy, session, tokens,
+    archive, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
+    pools, proxy, session, store, tokens,
 };
 
 #[derive(Derive)]
@@ -51,15 +52,26 @@ use super::{
         clusters::get,
         clusters::delete,
         clusters::update,
+        hibernation::hibernate,
+        hibernation::wake,
         joining::kubeconfig,
         joining::list,
         joining::create,
         joining::delete,
+        store::get,
+        store::update,
+        store::rotate_key,
+        store::rewrap,
         pools::list,
         pools::create,
         pools::get,
         pools::update,
         pools::delete,
+        archive::points,
+        archive::point,
+        archive::restore,
+        archive::undelete,
+        archive::fork,
         proxy::forward,
         operations::list,
         operations::get,
@@ -75,6 +87,9 @@ use super::{
         tokens::get,
         tokens::delete,
         fleet::cells,
+        membership::resize,
+        membership::move_replica,
+        membership::update_cell,
     ),
     modifiers(&Common)
 )]

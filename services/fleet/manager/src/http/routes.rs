@@ -18,7 +18,8 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use fleet_model::Role;
 
 use super::{
-    clusters, events, fleet, joining, members, operations, organizations, pools, proxy, session, tokens,
+    archive, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
+    pools, proxy, session, store, tokens,
 };
 use crate::State;
 
@@ -66,11 +67,22 @@ pub(crate) fn all() -> Vec<Route> {
     const MEMBER: &str = "/api/v1/organizations/{organization}/members/{user}";
     const CLUSTERS: &str = "/api/v1/organizations/{organization}/clusters";
     const CLUSTER: &str = "/api/v1/organizations/{organization}/clusters/{cluster}";
+    const HIBERNATE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate";
+    const WAKE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/wake";
+    const RESIZE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/resize";
+    const MOVE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/move";
     const KUBECONFIG: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig";
+    const STORE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/store";
+    const ROTATE_KEY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/store/rotate-key";
     const JOIN_TOKENS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens";
     const JOIN_TOKEN: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens/{token}";
     const NODE_POOLS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools";
     const NODE_POOL: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}";
+    const POINTS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points";
+    const POINT: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points/{point}";
+    const RESTORE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/restore";
+    const UNDELETE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete";
+    const FORKS: &str = "/api/v1/organizations/{organization}/forks";
     const PROXY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/proxy/{*path}";
     const OPERATIONS: &str = "/api/v1/organizations/{organization}/operations";
     const OPERATION: &str = "/api/v1/organizations/{organization}/operations/{operation}";
@@ -102,7 +114,14 @@ pub(crate) fn all() -> Vec<Route> {
         route(GET, CLUSTER, Cluster(Viewer), clusters::get),
         route(PATCH, CLUSTER, Cluster(Developer), clusters::update),
         route(DELETE, CLUSTER, Cluster(Developer), clusters::delete),
+        route(POST, HIBERNATE, Cluster(Developer), hibernation::hibernate),
+        route(POST, WAKE, Cluster(Developer), hibernation::wake),
+        route(POST, RESIZE, Cluster(Developer), membership::resize),
+        route(POST, MOVE, Cluster(Role::Provider), membership::move_replica),
         route(POST, KUBECONFIG, Cluster(Viewer), joining::kubeconfig),
+        route(GET, STORE, Cluster(Viewer), store::get),
+        route(PATCH, STORE, Cluster(Role::Provider), store::update),
+        route(POST, ROTATE_KEY, Cluster(Role::Provider), store::rotate_key),
         route(GET, JOIN_TOKENS, Cluster(Developer), joining::list),
         route(POST, JOIN_TOKENS, Cluster(Developer), joining::create),
         route(DELETE, JOIN_TOKEN, Cluster(Developer), joining::delete),
@@ -111,6 +130,11 @@ pub(crate) fn all() -> Vec<Route> {
         route(GET, NODE_POOL, Cluster(Viewer), pools::get),
         route(PATCH, NODE_POOL, Cluster(Developer), pools::update),
         route(DELETE, NODE_POOL, Cluster(Developer), pools::delete),
+        route(GET, POINTS, Cluster(Viewer), archive::points),
+        route(GET, POINT, Cluster(Developer), archive::point),
+        route(POST, RESTORE, Cluster(Developer), archive::restore),
+        route(POST, UNDELETE, Cluster(Developer), archive::undelete),
+        route(POST, FORKS, Organization(Developer), archive::fork),
         route_any(PROXY, Cluster(Viewer), proxy::forward),
         route(GET, OPERATIONS, Filtered(Viewer), operations::list),
         route(GET, OPERATION, Filtered(Viewer), operations::get),
@@ -126,6 +150,8 @@ pub(crate) fn all() -> Vec<Route> {
         route(GET, "/api/v1/tokens/{token}", SomeAdmin, tokens::get),
         route(DELETE, "/api/v1/tokens/{token}", SomeAdmin, tokens::delete),
         route(GET, "/api/v1/cells", Provider, fleet::cells),
+        route(PATCH, "/api/v1/cells/{cell}", Provider, membership::update_cell),
+        route(POST, "/api/v1/cells/{cell}/rewrap", Provider, store::rewrap),
         route(GET, "/openapi.json", Nothing, fleet::openapi),
         route(GET, "/healthz", Nothing, fleet::healthy),
         route(GET, "/readyz", Nothing, fleet::ready),

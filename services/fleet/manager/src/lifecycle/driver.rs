@@ -18,6 +18,7 @@ use fleet_rpc::{Assignment, DrainClusterRequest, DrainClusterResponse, Revocatio
 use futures::stream::{self, StreamExt};
 use tonic::Code;
 
+use super::archive;
 use super::plan::{self, ClusterRow, Progress, Step};
 use super::receipts;
 use crate::db::{DbError, RevocationRow};
@@ -44,6 +45,9 @@ pub enum DriveError {
     Channel(#[from] tonic::transport::Error),
     #[error("the cell answered: {}", .0.message())]
     Cell(tonic::Status),
+    /// Said by a cell, in words that are fit for the tenant.
+    #[error("{why}")]
+    Archive { why: String, transient: bool },
     #[error("receipt")]
     Receipt(#[from] receipts::ReceiptError),
 }
@@ -136,14 +140,18 @@ async fn assign(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
         provider: cluster.provider.clone(),
         node_pools: pools,
         revocations: revocations.into_iter().map(revocation).collect(),
+        hibernated: cluster.hibernation.clone().map(|hibernation| hibernation.reason),
         generation: row.generation,
         ..Assignment::default()
     };
     // Until all cells have confirmed it once, each of them may make what it does not have.
     replicas::assign(state, cluster, assignment, row.assigned_generation == 0).await?;
+    if row.assigned_generation == 0 {
+        archive::fill(state, cluster).await?;
+    }
     // Not ready any more if somebody deleted it meanwhile; the next step then drains it.
     if state.db.assigned(cluster.id, row.generation, state.now()).await? {
-        routing::publish(state).await?;
+        routing::publish_one(state, row.cluster.id).await?;
     }
     Ok(true)
 }
@@ -151,7 +159,7 @@ async fn assign(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
 async fn drain(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
     let id = row.cluster.id;
     // Clients are turned away first, so that nobody writes to what is being removed.
-    routing::publish(state).await?;
+    routing::publish_one(state, row.cluster.id).await?;
     let answer = replicas::ask(state, &row.cluster, |mut cell| async move {
         cell.drain_cluster(DrainClusterRequest { cluster_id: id.to_string() }).await
     })
@@ -195,7 +203,11 @@ fn resource(made: fleet_rpc::CloudResource) -> ReceiptResource {
 
 async fn remove(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
     let cluster = &row.cluster;
+    if crate::membership::upkeep::before_removal(state, cluster).await? {
+        return Ok(true);
+    }
     replicas::remove(state, cluster).await?;
+    let was_archived = archive::destroy(state, cluster).await?;
     let now = state.now();
     let mut resources = row.drained.clone().unwrap_or_default();
     // Each cell's copy of its data is a resource as well, and it is gone since just now.
@@ -209,9 +221,17 @@ async fn remove(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
             deleted_at: now,
         });
     }
+    resources.extend(was_archived.then(|| ReceiptResource {
+        kind: "archive".to_owned(),
+        id: cluster.id.to_string(),
+        name: String::new(),
+        provider: String::new(),
+        created_at: cluster.created_at,
+        deleted_at: now,
+    }));
     let receipt = state.receipts.sign(cluster, resources, now)?;
     state.db.finish_cluster(row, &receipt).await?;
-    routing::publish(state).await?;
+    routing::publish_one(state, row.cluster.id).await?;
     Ok(true)
 }
 
@@ -227,9 +247,13 @@ async fn note(state: &State, row: &ClusterRow, error: &DriveError) -> Result<(),
         DriveError::Cell(status) if status.code() == Code::DataLoss => {
             "the cluster's data is damaged on its cell; its provider has to restore it"
         }
+        DriveError::Cell(status) if status.metadata().contains_key(fleet_rpc::KEY_UNAVAILABLE) => {
+            "the cluster's encryption key is not available; trying again"
+        }
         DriveError::Cell(status) if status.code() == Code::ResourceExhausted => {
             "the disk of the cluster's cell is full; trying again"
         }
+        DriveError::Archive { why, .. } => why,
         DriveError::Db(_) | DriveError::Receipt(_) => "the manager's database does not answer; trying again",
         _ => "the cluster's cell does not answer; trying again",
     };

@@ -8,6 +8,7 @@
 //!
 //! Not here: HTTP (`http`), statements (`db`), making machines (the cell's controllers do).
 
+pub(crate) mod archive;
 pub(crate) mod changes;
 pub(crate) mod driver;
 pub(crate) mod plan;

@@ -2,8 +2,14 @@
 //!
 //! Here: running things. What people say to a fleet is in [`verbs`].
 
+mod archive;
+mod cell;
+mod store;
 mod verbs;
 
+pub use archive::{ArchiveOptions, History};
+pub use cell::{Cell, CellVerb};
+pub use store::{Inspect, Store};
 pub use verbs::{
     Cluster, LabelChange, Login, Member, NodePool, OfOrg, Operation, Org, Output, Shown, Token, Wait,
 };
@@ -72,15 +78,8 @@ pub struct Client<V: Subcommand> {
 pub enum Command {
     /// Run a whole fleet on this machine, in the foreground
     Up(Up),
-    /// Run one cell
-    #[command(hide = true)]
-    Cell {
-        #[arg(long)]
-        config: PathBuf,
-        /// A cloud provider beside those of the configuration; may be repeated
-        #[arg(long = "cloud", value_name = "NAME=IP:PORT")]
-        clouds: Vec<ProviderConfig>,
-    },
+    /// List, drain, replace and recover cells
+    Cell(Cell),
     /// Run a gateway
     #[command(hide = true)]
     Gateway {
@@ -112,6 +111,8 @@ pub enum Command {
     /// Create, list, resize and delete pools of machines
     #[command(name = "nodepool")]
     NodePool(Client<NodePool>),
+    /// Show and set clusters' storage quotas, rotate encryption keys
+    Store(Client<Store>),
     /// List, wait for and cancel operations
     Operation(Client<Operation>),
     /// Create, list and delete organisations
@@ -155,6 +156,17 @@ pub struct Up {
     /// In --data unless said, where it protects no copy of the whole folder
     #[arg(long, env = "ROADSTEAD_PROVIDER_KEY", value_name = "FILE")]
     pub provider_key: Option<PathBuf>,
+    /// The Unix socket of a Kubernetes KMS v2 plug-in, which has the provider's key from now on
+    #[arg(long, env = "ROADSTEAD_KMS_PLUGIN", value_name = "SOCKET")]
+    pub kms_plugin: Option<PathBuf>,
+    /// Stop a cluster's controllers once nothing but heartbeats was written for so long; 0: never
+    #[arg(long, default_value = "5m", value_parser = verbs::parse_duration, value_name = "TIME")]
+    pub doze_after: std::time::Duration,
+    /// Take a dozing cluster out of memory once nobody has used it for so long; 0: never
+    #[arg(long, default_value = "15m", value_parser = verbs::parse_duration, value_name = "TIME")]
+    pub hibernate_after: std::time::Duration,
+    #[command(flatten)]
+    pub archive: ArchiveOptions,
     /// What clusters' webhooks and the like may be reached at although it is no public address: a network
     /// such as 192.0.2.0/24, or IP:PORT. May be repeated
     #[arg(long, env = "ROADSTEAD_EGRESS_ALLOW", value_delimiter = ',', value_name = "NETWORK")]

@@ -73,7 +73,7 @@ pub enum Cluster {
     /// Create a cluster
     Create {
         name: Slug,
-        /// Cells that hold it: 1 or 3
+        /// Cells that hold it: 1, 3 or 5
         #[arg(long, value_parser = parse_replicas)]
         replicas: Option<u8>,
         /// One of `roadstead cluster versions`
@@ -122,6 +122,54 @@ pub enum Cluster {
         #[command(flatten)]
         shown: Shown,
     },
+    /// Stop a cluster's control plane until `wake`; its clients get 503, its pods run on
+    Hibernate {
+        /// Name or id
+        cluster: ClusterRef,
+        /// What its clients are told
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+        #[command(flatten)]
+        of: OfOrg,
+        #[command(flatten)]
+        shown: Shown,
+    },
+    /// Wake a hibernated cluster
+    Wake {
+        /// Name or id
+        cluster: ClusterRef,
+        #[command(flatten)]
+        of: OfOrg,
+        #[command(flatten)]
+        shown: Shown,
+    },
+    /// Change how many cells hold a cluster, while it serves
+    Resize {
+        /// Name or id
+        cluster: ClusterRef,
+        /// 1, 3 or 5
+        #[arg(long, value_parser = parse_replicas)]
+        replicas: u8,
+        #[command(flatten)]
+        of: OfOrg,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Move one replica to another cell, while it serves; for the provider
+    Move {
+        /// Name or id
+        cluster: ClusterRef,
+        /// A cell that has a replica
+        #[arg(long, value_name = "CELL")]
+        from: Slug,
+        /// One that has none; the emptiest by default
+        #[arg(long, value_name = "CELL")]
+        to: Option<Slug>,
+        #[command(flatten)]
+        of: OfOrg,
+        #[command(flatten)]
+        wait: Wait,
+    },
     /// Delete a cluster and all its data
     Delete {
         /// Name or id
@@ -141,6 +189,8 @@ pub enum Cluster {
         #[command(flatten)]
         of: OfOrg,
     },
+    #[command(flatten)]
+    History(super::History),
     /// Print the command that joins a machine
     JoinCommand {
         /// Name or id
@@ -437,11 +487,12 @@ fn parse_state(text: &str) -> Result<OperationState, String> {
     OperationState::parse(text).ok_or_else(|| "one of running, succeeded, failed, cancelled".to_owned())
 }
 
-fn parse_replicas(text: &str) -> Result<u8, String> {
+pub(super) fn parse_replicas(text: &str) -> Result<u8, String> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),
-        _ => Err("a cluster has 1 or 3".to_owned()),
+        "5" => Ok(5),
+        _ => Err("a cluster has 1, 3 or 5".to_owned()),
     }
 }
 
@@ -469,7 +520,7 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 /// `90s`, `10m`, `1h`, `7d`; what has no unit is seconds.
-fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("{text:?} is no time; one is 90s, 10m or 1h");
     let (number, unit) = match text.strip_suffix(['s', 'm', 'h', 'd']) {
         Some(number) => (number, &text[number.len()..]),

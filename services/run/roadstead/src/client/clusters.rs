@@ -6,7 +6,8 @@ use anyhow::Result;
 use base_ids::Slug;
 use fleet_client::Client;
 use fleet_model::labels::LabelsPatch;
-use fleet_model::{CreateCluster, CreateJoinToken, CreateKubeconfig, UpdateCluster};
+use fleet_model::membership::MoveReplica;
+use fleet_model::{CreateCluster, CreateJoinToken, CreateKubeconfig, Hibernation, UpdateCluster};
 
 use super::exit::Mistake;
 use super::output::{Columns, age, many, note, one, raw, say};
@@ -14,11 +15,12 @@ use super::{connect, wait};
 use crate::cli::{Cluster, Connection, LabelChange, Operation, Wait};
 
 const CLUSTERS: Columns<fleet_model::Cluster> = Columns {
-    names: &["NAME", "STATE", "VERSION", "REPLICAS", "ID", "AGE"],
+    names: &["NAME", "STATE", "TEMPERATURE", "VERSION", "REPLICAS", "ID", "AGE"],
     row: |cluster| {
         vec![
             cluster.name.to_string(),
             cluster.state.as_str().to_owned(),
+            cluster.temperature.as_str().to_owned(),
             cluster.kubernetes_version.clone(),
             cluster.replicas.to_string(),
             cluster.id.to_string(),
@@ -29,10 +31,10 @@ const CLUSTERS: Columns<fleet_model::Cluster> = Columns {
 
 /// The same with their providers, for fleets that have more than one.
 const PROVIDED: Columns<fleet_model::Cluster> = Columns {
-    names: &["NAME", "STATE", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE"],
+    names: &["NAME", "STATE", "TEMPERATURE", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE"],
     row: |cluster| {
         let mut row = (CLUSTERS.row)(cluster);
-        row.insert(4, if cluster.provider.is_empty() { "-".to_owned() } else { cluster.provider.clone() });
+        row.insert(5, if cluster.provider.is_empty() { "-".to_owned() } else { cluster.provider.clone() });
         row
     },
 };
@@ -107,6 +109,26 @@ pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
             }
             one(shown.output, &client.update_cluster(&fleet.org(&of)?, &cluster, &change).await?, &CLUSTERS)
         }
+        Cluster::Hibernate { cluster, reason, of, shown } => {
+            let request = Hibernation { reason: reason.unwrap_or_default() };
+            one(
+                shown.output,
+                &client.hibernate_cluster(&fleet.org(&of)?, &cluster, &request).await?,
+                &CLUSTERS,
+            )
+        }
+        Cluster::Wake { cluster, of, shown } => {
+            one(shown.output, &client.wake_cluster(&fleet.org(&of)?, &cluster).await?, &CLUSTERS)
+        }
+        Cluster::Resize { cluster, replicas, of, wait } => {
+            let operation = client.resize_cluster(&fleet.org(&of)?, &cluster, replicas).await?;
+            changed(client, &operation, &wait, "resized").await
+        }
+        Cluster::Move { cluster, from, to, of, wait } => {
+            let operation =
+                client.move_replica(&fleet.org(&of)?, &cluster, &MoveReplica { from, to }).await?;
+            changed(client, &operation, &wait, "moved").await
+        }
         Cluster::Delete { cluster, of, wait } => {
             let org = fleet.org(&of)?;
             let operation = client.delete_cluster(&org, &cluster).await?;
@@ -133,6 +155,7 @@ pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
             client.delete_join_token(&fleet.org(&of)?, &cluster, &id).await?;
             Ok(say(&format!("join token {id} deleted"))?)
         }
+        Cluster::History(command) => super::archive::history(&fleet, command).await,
         Cluster::Versions { shown } => many(shown.output, &client.versions().await?, &VERSIONS),
         Cluster::Receipts { id: None, of, shown } => {
             many(shown.output, &client.receipts(&fleet.org(&of)?).await?, &RECEIPTS)
@@ -172,6 +195,18 @@ pub async fn operation(connection: &Connection, command: Operation) -> Result<()
             one(shown.output, &client.cancel_operation(&fleet.org(&of)?, id).await?, &OPERATIONS)
         }
     }
+}
+
+/// Waits for a change of replicas if that is wanted, and says how it stands.
+async fn changed(client: &Client, operation: &fleet_model::Operation, wait: &Wait, how: &str) -> Result<()> {
+    if !wait.wait {
+        return Ok(say(&format!(
+            "cluster {} is being {how} by operation {}",
+            operation.target, operation.id
+        ))?);
+    }
+    wait::finished(client, &operation.organization, operation.id, wait.timeout).await?;
+    Ok(say(&format!("cluster {} {how}", operation.target))?)
 }
 
 /// Waits for a deletion if that is wanted, and says how it stands.

@@ -5,12 +5,15 @@
 //!
 //! Not here: requests themselves (`fleet-client`).
 
+mod archive;
+mod cells;
 mod clusters;
 pub mod exit;
 pub mod login;
 pub mod output;
 mod people;
 mod pools;
+mod store;
 mod wait;
 
 use std::path::Path;
@@ -19,9 +22,11 @@ use anyhow::{Context, Result, bail};
 use base_ids::Slug;
 use fleet_client::Client;
 
+pub use cells::cell;
 pub use clusters::{cluster, operation};
 pub use people::{member, org, token};
 pub use pools::node_pool;
+pub use store::store;
 
 use crate::cli::{Connection, OfOrg};
 use crate::up::layout::Layout;

@@ -1,5 +1,6 @@
 //! A whole fleet on this machine: manager in this process, gateway, cells and nodes as children.
 
+mod archive;
 mod belonging;
 mod ca;
 mod cloud;
@@ -240,6 +241,14 @@ async fn start_cell(
         Some(path) => Some(std::path::absolute(path)?),
         None => known.as_ref().and_then(|config| config.provider_key.clone()),
     };
+    let kms_plugin = match &options.kms_plugin {
+        // As an EncryptionConfiguration writes it, too.
+        Some(path) => Some(match path.strip_prefix("unix:") {
+            Ok(path) => Path::new("/").join(path),
+            Err(_) => std::path::absolute(path)?,
+        }),
+        None => known.as_ref().and_then(|config| config.kms_plugin.clone()),
+    };
     let mut config = fleet_cell::Config {
         id,
         data_dir: dir,
@@ -253,7 +262,13 @@ async fn start_cell(
             never: vec![manager.rest_address, manager.rpc_address],
         },
         providers: providers.to_vec(),
+        temperatures: fleet_cell::Temperatures {
+            doze_after_seconds: options.doze_after.as_secs(),
+            hibernate_after_seconds: options.hibernate_after.as_secs(),
+        },
+        archive: archive::settle(&options.archive, layout, provider_key.as_deref(), kms_plugin.is_some())?,
         provider_key,
+        kms_plugin,
         ca_pem: ca.cert_pem().to_owned(),
         cert_pem: certificate.cert_pem,
         key_pem: certificate.key_pem,

@@ -71,6 +71,17 @@ pub(crate) fn allocate(
     Ok(ops)
 }
 
+/// The entries that hold a stored Service's addresses and node ports, for whoever restores one.
+pub fn service_allocations(service: &Document, now: jiff::Timestamp) -> Vec<(Key, store_mvcc::Value)> {
+    let (namespace, name) = (service.namespace(), service.name());
+    let addresses = ips_of(service).into_iter().filter_map(|ip| {
+        let key = key(kinds().resource(&IP_ADDRESSES)?, "", &ip.to_string());
+        Some((key, stored_value(&ip_address(ip, namespace, name, now))))
+    });
+    let owner = store_mvcc::Value { body: format!("{namespace}/{name}").into(), stamp: Default::default() };
+    addresses.chain(node_ports_of(service).into_iter().map(|port| (port_key(port), owner.clone()))).collect()
+}
+
 fn ips_of(service: &Document) -> BTreeSet<IpAddr> {
     if !needs_cluster_ip(service) {
         return BTreeSet::new();

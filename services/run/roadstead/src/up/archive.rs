@@ -1,0 +1,64 @@
+//! Where the cells of this fleet keep clusters' archives.
+
+use std::path::{Path, absolute};
+
+use anyhow::{Context, Result};
+use base_files::{private_dir, read_text, write_private};
+use fleet_cell::ArchiveConfig;
+
+use super::layout::Layout;
+use crate::cli::ArchiveOptions;
+use crate::client::output::note;
+
+/// A mistake that is made on a Friday can be undone until the next one.
+const RETENTION_SECONDS: u64 = 7 * 24 * 3600;
+
+/// What was said, else what was said the last time: a forgotten option must not move or shorten the history.
+pub(super) fn settle(
+    options: &ArchiveOptions,
+    layout: &Layout,
+    provider_key: Option<&Path>,
+    has_kms: bool,
+) -> Result<Option<ArchiveConfig>> {
+    if options.no_archive {
+        return Ok(None);
+    }
+    let (file, own_directory) = (layout.root().join("archive.json"), layout.root().join("archive"));
+    let mut config = match read_text(&file)? {
+        Some(text) => {
+            serde_json::from_str(&text).with_context(|| format!("{} is damaged", file.display()))?
+        }
+        // Relative to the data folder, so that a copy of it uses its own.
+        None => ArchiveConfig {
+            directory: "archive".into(),
+            // Who keeps the provider's key away from the data does not want this one to be there.
+            key: provider_key.map_or_else(|| "archive.key".into(), |key| key.with_added_extension("archive")),
+            retention_seconds: RETENTION_SECONDS,
+        },
+    };
+    config.directory = options.archive.as_ref().map_or(Ok(config.directory), absolute)?;
+    config.key = options.archive_key.as_ref().map_or(Ok(config.key), absolute)?;
+    config.retention_seconds =
+        options.archive_retention.map_or(config.retention_seconds, |time| time.as_secs());
+    let remembered = serde_json::to_vec_pretty(&config)?;
+    config.directory = layout.root().join(config.directory);
+    config.key = layout.root().join(config.key);
+    if config.directory == own_directory {
+        private_dir(&own_directory)?;
+    } else if !config.directory.is_dir() {
+        note(&format!("{} is no folder; nothing is archived until it is", config.directory.display()));
+    }
+    let is_with_data = |key: &Path| key.starts_with(layout.root());
+    if !has_kms && is_with_data(&config.key) && provider_key.is_some_and(|key| !is_with_data(key)) {
+        note(&format!("{} opens all archives; move it too, and say --archive-key", config.key.display()));
+    }
+    let usable = if has_kms { Ok(()) } else { config.ensure_key() };
+    usable.with_context(|| {
+        format!(
+            "the archive's key in {} cannot be used; put it back, or say --no-archive",
+            config.key.display()
+        )
+    })?;
+    write_private(&file, &remembered)?;
+    Ok(Some(config))
+}
