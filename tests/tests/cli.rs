@@ -399,7 +399,7 @@ fn mistakes_are_told(fleet: &Fleet) -> Result<()> {
         ("cluster get x%2Fy", 2, "not a name"),
         ("cluster create 0190163d-8694-739b-aea5-966c26f8ad91", 2, "not a name"),
         ("cluster create a190163d-8694-739b-aea5-966c26f8ad91", 2, "reads like an id"),
-        ("cluster create three --replicas 2", 2, "1 or 3"),
+        ("cluster create three --replicas 2", 2, "1, 3 or 5"),
         // One line names both fields that are wrong.
         (
             "cluster create a190163d-8694-739b-aea5-966c26f8ad91 --kubernetes-version v1.2.3",

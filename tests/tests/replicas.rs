@@ -1,6 +1,8 @@
 //! Clusters of three replicas on real processes: a cell dies by kill -9, the cluster goes on; it comes back and
 //! catches up. Nothing that was acknowledged is lost, and a watch goes on elsewhere where it was.
 
+mod membership;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -92,7 +94,7 @@ fn three_replicas_need_three_cells() -> Result<()> {
         let said = format!("{failed:#}");
         ensure!(said.contains("3 replicas need 3 cells, and the fleet has 2"), "{said}");
         let failed = create(&fleet, 2).await.err().context("it was made")?;
-        ensure!(format!("{failed:#}").contains("1 or 3"), "{failed:#}");
+        ensure!(format!("{failed:#}").contains("1, 3 or 5"), "{failed:#}");
         // A cluster of one is as before.
         let (client, cluster) = create(&fleet, 1).await?;
         let api = ApiClient::new(&kubeconfig(&client, &cluster).await?)?;

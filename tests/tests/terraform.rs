@@ -74,6 +74,23 @@ fn the_quickstart_works() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn replicas_change_in_place() -> Result<()> {
+    let fleet = Fleet::start(Options { cells: 3, ..Options::default() })?;
+    let mut terraform = Terraform::new(&Terraform::provider()?)?;
+    terraform.set("ROADSTEAD_DATA", &fleet.data().display().to_string());
+    let one = "resource \"roadstead_cluster\" \"it\" {\n organization = \"demo\"\n name = \"it\"\n replicas = 1\n}\n";
+    terraform.write(one)?;
+    terraform.init()?;
+    terraform.apply()?;
+    let id = terraform.attribute("roadstead_cluster.it", "id")?;
+    terraform.write(&one.replace('1', "3"))?;
+    terraform.apply()?;
+    let cluster: Cluster = serde_json::from_str(&fleet.roadstead(&["cluster", "get", &id, "-o", "json"])?)?;
+    ensure!(cluster.cells.len() == 3 && cluster.operation.is_none(), "{cluster:?}");
+    Ok(())
+}
+
 /// What the provider knows without being told, each alone: the login that `roadstead login` keeps, and the
 /// folder of `roadstead up` above the working directory.
 #[test]

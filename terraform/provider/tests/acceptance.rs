@@ -193,7 +193,7 @@ fn what_is_wrong_is_said_where_it_is() -> Result<()> {
     for (configuration, wanted) in [
         (cluster("name = \"../x\""), "with roadstead_cluster.x, on main.tf line 7"),
         (cluster("name = \"../x\""), "\"../x\" is no name"),
-        (cluster("name = \"x\"\nreplicas = 2"), "A cluster has 1 replica or 3, not 2."),
+        (cluster("name = \"x\"\nreplicas = 2"), "A cluster has 1, 3 or 5 replicas, not 2."),
         (cluster("name = \"x\"\nlabels = { \"-\" = \"y\" }"), "Invalid labels"),
         (cluster("name = \"x\"\ntimeouts = { create = \"soon\" }"), "is no length of time"),
         (pool("size = -1"), "-1 is not a whole number of machines from 0 to 1000."),

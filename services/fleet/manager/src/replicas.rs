@@ -5,6 +5,7 @@
 use base_ids::CellId;
 use fleet_model::Cluster;
 use fleet_rpc::cell_client::CellClient;
+use fleet_rpc::replica::Role;
 use fleet_rpc::{AssignClusterRequest, Assignment, RemoveClusterRequest, Replica};
 use futures::future::join_all;
 use tonic::transport::Channel;
@@ -14,7 +15,7 @@ use crate::State;
 use crate::db::CellRow;
 use crate::lifecycle::driver::DriveError;
 
-/// The cluster's cells, in the order of replica numbers.
+/// The cluster's cells, in the order in which they came.
 pub(crate) async fn cells(state: &State, cluster: &Cluster) -> Result<Vec<CellRow>, DriveError> {
     let known = state.db.cells().await?;
     let row = |id: &CellId| known.iter().find(|cell| cell.id == *id).cloned().ok_or(DriveError::NoCell);
@@ -32,9 +33,19 @@ pub(crate) async fn assign(
 ) -> Result<(), DriveError> {
     let cells = cells(state, cluster).await?;
     assignment.founding = founding;
+    let roles = if founding { None } else { state.db.placement(cluster.id).await? };
+    let role = |cell: &CellId| match &roles {
+        Some(now) if now.replicas.joining.contains(cell) => Role::Joining,
+        Some(now) if !now.replicas.members.contains(cell) => Role::Leaving,
+        _ => Role::Member,
+    };
     assignment.replicas = cells
         .iter()
-        .map(|cell| Replica { cell_id: cell.id.to_string(), cell_address: cell.rpc_address.to_string() })
+        .map(|cell| Replica {
+            cell_id: cell.id.to_string(),
+            cell_address: cell.rpc_address.to_string(),
+            role: role(&cell.id).into(),
+        })
         .collect();
     all(state, &cells, |mut client| {
         let request = AssignClusterRequest { assignment: Some(assignment.clone()) };

@@ -5,7 +5,7 @@
 //!
 //! Not here: what a cell does with an order (`fleet-cell`).
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use base_ids::{CellId, Slug, TenantId};
@@ -38,9 +38,11 @@ pub(crate) async fn take_stock(
     id: CellId,
     name: &Slug,
 ) -> Result<Vec<Unserved>, ManagerError> {
-    let known = state.db.clusters_of_cell(id).await?;
+    let known: BTreeSet<TenantId> = state.db.clusters_of_cell(id).await?.into_iter().collect();
     let Some(held) = ask(state, id).await? else { return Ok(Vec::new()) };
-    let strangers = held.keys().filter(|id| !known.contains(id)).count();
+    let stale = state.db.stale_replicas(None).await?;
+    let is_stale = |cluster: TenantId| stale.iter().any(|one| (one.cluster, one.cell) == (cluster, id));
+    let strangers = held.keys().filter(|id| !known.contains(id) && !is_stale(**id)).count();
     if strangers > 0 {
         tracing::error!(
             cell = %name,
@@ -58,7 +60,7 @@ pub(crate) async fn take_stock(
         held
     };
     let mut unserved = Vec::new();
-    for (id, why) in held.into_iter().filter(|(_, why)| !why.is_empty()) {
+    for (id, why) in held.into_iter().filter(|(id, why)| !why.is_empty() && known.contains(id)) {
         let Some(row) = state.db.cluster_row(id).await? else { continue };
         let cluster = row.cluster;
         unserved.push(Unserved { cluster: id, organization: cluster.organization, name: cluster.name, why });

@@ -43,8 +43,8 @@ pub fn labels(value: &Value) -> Result<(), String> {
 
 pub fn replicas(value: &Value) -> Result<(), String> {
     match value {
-        Value::Number(number) if *number == 1.0 || *number == 3.0 => Ok(()),
-        Value::Number(number) => Err(format!("A cluster has 1 replica or 3, not {number}.")),
+        Value::Number(number) if [1.0, 3.0, 5.0].contains(number) => Ok(()),
+        Value::Number(number) => Err(format!("A cluster has 1, 3 or 5 replicas, not {number}.")),
         _ => Ok(()),
     }
 }
@@ -110,7 +110,7 @@ mod tests {
             (labels, label(Value::Null), "label \"team\" has no value"),
             (replicas, 1u32.into(), "fine"),
             (replicas, 3u32.into(), "fine"),
-            (replicas, 2u32.into(), "A cluster has 1 replica or 3, not 2."),
+            (replicas, 2u32.into(), "A cluster has 1, 3 or 5 replicas, not 2."),
             (size, 0u32.into(), "fine"),
             (size, 1000u32.into(), "fine"),
             (size, 1001u32.into(), "1001 is not a whole number of machines from 0 to 1000."),

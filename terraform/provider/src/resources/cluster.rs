@@ -43,9 +43,8 @@ impl Resource for Clusters {
                          it. Set the old version again, or make a new cluster beside it. To lose this one, \
                          `terraform taint` it.",
                 ),
-                Attribute::number("replicas", "Cells that hold a copy of it: 1 or 3. A change replaces it.")
+                Attribute::number("replicas", "Cells that hold a copy of it: 1, 3 or 5; changed in place.")
                     .default(1u32)
-                    .replaces()
                     .checked(checks::replicas),
                 Attribute::text(
                     "cloud_provider",
@@ -126,7 +125,13 @@ impl Resource for Clusters {
             call.client().update_cluster(&org, id, &change).await
         };
         changed.map_err(|error| client_refused(&doing, &error))?;
-        let cluster = ready(call, &org, id).await?;
+        let mut cluster = ready(call, &org, id).await?;
+        if let Some(replicas) = request(planned)?.replicas.filter(|wanted| *wanted != cluster.replicas) {
+            let begun = call.client().resize_cluster(&org, id, replicas).await;
+            let operation = begun.map_err(|error| client_refused(&doing, &error))?;
+            finished(call, &org, operation.id).await.map_err(|why| why.told(&doing))?;
+            cluster = ready(call, &org, id).await?;
+        }
         Ok(state_of(&cluster, planned))
     }
 
@@ -344,7 +349,7 @@ mod tests {
             (Object::default().with("name", "web"), r#"{"labels":{"team":null}}"#),
             (config("web").with("labels", labels("")), r#"{"labels":{"team":null}}"#),
             (config("web").with("organization", "blue"), "replaced by organization"),
-            (config("web").with("replicas", 3u32), "replaced by replicas"),
+            (config("web").with("replicas", 3u32), "{}"),
             (config("web").with("cloud_provider", "local"), "{}"),
             (config("web").with("cloud_provider", "aws"), "replaced by cloud_provider"),
             (config("web").with("kubernetes_version", "v1.35.0"), "refused"),

@@ -9,6 +9,7 @@ use utoipa::OpenApi;
 use super::extract::{PageQuery, page};
 use super::openapi::Document;
 use super::{Answer, Shared};
+use crate::State;
 use crate::db::CellRow;
 use crate::problem::Failure;
 
@@ -16,18 +17,24 @@ use crate::problem::Failure;
     responses((status = 200, body = Page<CellInfo>), (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn cells(state: Shared, query: PageQuery) -> Answer<Json<Page<CellInfo>>> {
     let limit = query.limit()?;
-    // What is known of them is a second old; asking here would take as long as the slowest.
-    let info = |cell: CellRow| CellInfo {
-        reachable: state.observed.is_reachable(cell.id),
-        id: cell.id,
-        name: cell.name,
-        clusters: cell.clusters,
-    };
     // A fleet has few cells, so the page is cut here.
     let cells = state.db.cells().await?;
     let after = cells.into_iter().filter(|cell| cell.name.as_str() > query.after());
-    let items = after.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).map(info).collect();
+    let items =
+        after.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).map(|cell| info(&state, cell)).collect();
     Ok(page(items, limit, |item| item.name.to_string()))
+}
+
+/// What is known of a cell is a second old; asking here would take as long as the slowest.
+pub(super) fn info(state: &State, cell: CellRow) -> CellInfo {
+    CellInfo {
+        reachable: state.observed.is_reachable(cell.id),
+        leaders: state.observed.leaders_on(cell.id),
+        id: cell.id,
+        name: cell.name,
+        clusters: cell.clusters,
+        state: cell.state,
+    }
 }
 
 pub(super) async fn openapi() -> Json<utoipa::openapi::OpenApi> {

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use base_ids::CellId;
+use base_ids::{CellId, TenantId};
+use futures::future::join_all;
 use store_log::memory::{Crash, MemoryFiles};
 use store_raft::{HostError, MembershipError, Roster};
 
@@ -232,5 +233,31 @@ async fn a_forced_new_group_shuts_the_old_members_out() {
     write(&cells, 0, "c").await;
     let group = cells.group(0).await;
     assert_eq!((contents(&group).len(), group.membership().epoch), (3, 1));
+    cells.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn more_groups_than_a_batch_lose_their_leader_at_once_and_spread_over_the_rest() {
+    const GROUPS: usize = 400;
+    let mut cells = Cells::start(plain).await;
+    let mut groups = Vec::new();
+    for _ in 0..GROUPS {
+        let (tenant, hosts) = (TenantId::generate(), [0, 1, 2].map(|place| cells.host(place)));
+        let joined = tokio::try_join!(hosts[1].join(tenant, &cells.ids), hosts[2].join(tenant, &cells.ids));
+        groups.push(joined.expect("join").0);
+        hosts[0].found(tenant, &cells.ids, create("first")).await.expect("found");
+    }
+    let all_answer = async || {
+        join_all(groups.iter().map(|group| eventually("a leader", async || group.read_index().await))).await
+    };
+    all_answer().await;
+    let killed = Instant::now();
+    cells.kill(0, Crash::Lost).await;
+    all_answer().await;
+    let led =
+        groups.iter().filter(|group| group.leader().is_some_and(|(cell, _)| cell == cells.ids[1])).count();
+    let elections: u64 = groups.iter().filter_map(|group| group.leader()).map(|(_, term)| term.0 - 1).sum();
+    println!("{elections} elections in {:?}; one cell leads {led}", killed.elapsed());
+    assert!((GROUPS / 10..GROUPS * 9 / 10).contains(&led), "one of two cells leads {led}");
     cells.close().await;
 }

@@ -1,0 +1,49 @@
+//! Changes of replicas as rows: nobody answers for the cells, so a change stays where the test puts it.
+
+use std::net::SocketAddr;
+
+use base_ids::CellId;
+use fleet_model::OperationKind;
+use fleet_model::membership::Change;
+use serde_json::json;
+
+use super::Harness;
+use crate::http::clusters::begin;
+
+const RESIZE: &str = "/api/v1/organizations/red/clusters/demo/resize";
+
+pub(super) async fn one_change_at_a_time_until_it_ends_or_is_taken_back(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    let (db, id) = (&state.db, harness.cluster(red.id, "demo").await);
+    let ann = harness.member("red", "ann@red.example", "developer").await;
+    let (join, nowhere) =
+        (vec![CellId::generate(), CellId::generate()], SocketAddr::from(([127, 0, 0, 1], 1)));
+    for (cell, name) in join.iter().zip(["second", "third"]) {
+        db.upsert_cell(*cell, &name.parse().unwrap(), nowhere, nowhere, 10).await.unwrap();
+    }
+    harness.send(&ann, "POST", RESIZE, Some(json!({"replicas": 4}))).await.is(400);
+    harness.send(&ann, "POST", RESIZE, Some(json!({"replicas": 5}))).await.is(409);
+
+    let now = async || db.placement(id).await.unwrap().unwrap();
+    let (mut seen, cluster) = (now().await, db.cluster_row(id).await.unwrap().unwrap().cluster);
+    let mut operation = begin(state, red.id, OperationKind::ClusterResize, &cluster);
+    (seen.replicas.wanted, operation.size_before) = (3, Some(1));
+    let grow = Change { join, leave: Vec::new() };
+    assert!(db.change_replicas(&seen, &grow, Some(&operation)).await.unwrap());
+    assert!(!db.change_replicas(&seen, &grow, None).await.unwrap(), "decided on rows that are no more");
+    let second = harness.send(&ann, "POST", RESIZE, Some(json!({"replicas": 1}))).await.is(409);
+    assert!(second.text("detail").contains("under way"));
+    assert_eq!(db.routes().await.unwrap().len(), 1, "no client is sent to a replica that joins");
+    assert_eq!(db.unsettled_placements().await.unwrap().len(), 1);
+
+    let cancel = format!("/api/v1/organizations/red/operations/{}/cancel", operation.operation.id);
+    harness.send(&ann, "POST", &cancel, None).await.is(200);
+    assert!(db.voters_changed(&now().await).await.unwrap());
+    assert!(db.change_ended(&now().await, harness.now()).await.unwrap());
+    let after = now().await;
+    assert_eq!((after.replicas.wanted, &after.replicas.members, after.changing), (1, &cluster.cells, false));
+    assert_eq!(db.stale_replicas(None).await.unwrap().len(), 2);
+
+    assert!(db.recovered(&after, cluster.cells[0], 1, harness.now()).await.unwrap());
+    assert_eq!(now().await.epoch, 1);
+}

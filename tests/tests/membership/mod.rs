@@ -1,0 +1,240 @@
+//! Replicas come and go under load, by the commands that people use; and what is done when cells are gone for good.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{ApiClient, Fleet, Options};
+use fleet_client::Client;
+use fleet_model::{Cluster, CreateCluster};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use reqwest::Method;
+
+use crate::{CONFIG_MAPS, Work, config_map, config_path, create, directly, kubeconfig, names, pid_of, watch};
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_come_and_go_under_a_writer_and_a_watcher() -> Result<()> {
+    let fleet = Fleet::start(Options { cells: 5, demo: false, ..Options::default() })?;
+    come_and_go(&fleet).await.with_context(|| fleet.logs())
+}
+
+async fn come_and_go(fleet: &Fleet) -> Result<()> {
+    let (client, cluster) = create(fleet, 1).await?;
+    let config = kubeconfig(&client, &cluster).await?;
+    let list = ApiClient::new(&config)?.get(CONFIG_MAPS).await?;
+    let from = list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
+    let work = Arc::new(Work::default());
+    let watcher = tokio::spawn(watch(ApiClient::new(&config)?, from, work.clone()));
+    let writer = tokio::spawn(write_with_one_retry(ApiClient::new(&config)?, work.clone()));
+    for (command, replicas) in [
+        ("cluster move blue --org acme --from FIRST", 1),
+        ("cluster resize blue --org acme --replicas 3", 3),
+        ("cluster resize blue --org acme --replicas 5", 5),
+        ("cluster resize blue --org acme --replicas 3", 3),
+        ("cluster move blue --org acme --from FIRST", 3),
+        ("cell drain FIRST", 3),
+        ("cluster resize blue --org acme --replicas 1", 1),
+    ] {
+        let first = settled(&client, &cluster).await?[0];
+        run(fleet, &format!("{} --timeout 90s", command.replace("FIRST", &format!("cell-{first}"))))?;
+        let now = settled(&client, &cluster).await?;
+        ensure!(now.len() == replicas, "{command}: {now:?}");
+        ensure!(!(command.contains("FIRST") && now.contains(&first)), "{command}: {now:?}");
+        let acknowledged = work.acknowledged.lock().await.clone();
+        for cell in 1..=5 {
+            ensure!(holds(fleet, cell, &cluster)? == now.contains(&cell), "{command}: files of cell {cell}");
+        }
+        for cell in now {
+            let found = names(&directly(fleet, cell, &config)?).await?;
+            ensure!(acknowledged.keys().all(|name| found.contains(name)), "{command}: lost on cell {cell}");
+        }
+    }
+    let refused =
+        run(fleet, "cluster resize blue --org acme --replicas 5").err().context("one cell drains")?;
+    ensure!(refused.to_string().contains("and 3 can"), "{refused}");
+    work.stop.store(true, Ordering::SeqCst);
+    writer.await??;
+    ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("the-last-one")).await?;
+    let seen = tokio::time::timeout(PATIENCE, watcher).await???;
+    ensure!(seen.is_sorted_by(|a, b| a.1 < b.1), "events out of order or twice");
+    let acknowledged = work.acknowledged.lock().await;
+    ensure!(!acknowledged.is_empty() && work.resumed.load(Ordering::SeqCst) > 0);
+    ensure!(acknowledged.keys().all(|name| seen.iter().any(|(one, _)| one == name)), "events were missed");
+    Ok(())
+}
+
+/// A write may get one retryable answer, and no second.
+async fn write_with_one_retry(api: ApiClient, work: Arc<Work>) -> Result<()> {
+    for number in (0..).take_while(|_| !work.stop.load(Ordering::SeqCst)) {
+        let name = format!("w{number}");
+        let send = || api.request(Method::POST, CONFIG_MAPS).json(&config_map(&name)).send();
+        match send().await {
+            Ok(answer) if answer.status() == 201 => {}
+            first => {
+                ensure!(first.iter().all(|answer| answer.headers().contains_key("retry-after")), "{first:?}");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                let second = send().await?;
+                ensure!(matches!(second.status().as_u16(), 201 | 409), "{first:?}, then {second:?}");
+            }
+        }
+        work.acknowledged.lock().await.insert(name, number);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_outlives_a_wiped_cell_a_dead_cell_and_the_loss_of_its_quorum() -> Result<()> {
+    let mut fleet = Fleet::start(Options { cells: 4, demo: false, ..Options::default() })?;
+    losses(&mut fleet).await.with_context(|| fleet.logs())
+}
+
+async fn losses(fleet: &mut Fleet) -> Result<()> {
+    let (client, cluster) = create(fleet, 3).await?;
+    let config = kubeconfig(&client, &cluster).await?;
+    let made = ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("kept")).await?;
+    let serves = async |fleet: &Fleet, cell: u8| {
+        let has_it = async || Ok(names(&directly(fleet, cell, &config)?).await?.contains("kept"));
+        eventually(&format!("cell {cell} serves"), has_it).await
+    };
+    let cells = settled(&client, &cluster).await?;
+    let (wiped, dead) = (cells[0], cells[1]);
+
+    let paused = Paused::cell(fleet, wiped)?;
+    std::fs::remove_dir_all(fleet.data().join(format!("cells/cell-{wiped}/store")))?;
+    kill(paused.0, Signal::SIGKILL)?;
+    drop(paused);
+    serves(fleet, wiped).await?;
+
+    // Only with the rebuilt replica's vote is there a quorum for this.
+    let paused = Paused::cell(fleet, dead)?;
+    run(fleet, &format!("cell replace cell-{dead} --timeout 90s"))?;
+    let cells = settled(&client, &cluster).await?;
+    ensure!(cells.len() == 3 && !cells.contains(&dead), "{cells:?}");
+    drop(paused);
+    eventually("the returned cell deletes its copy", async || Ok(!holds(fleet, dead, &cluster)?)).await?;
+    run(fleet, &format!("cell resume cell-{dead}"))?;
+
+    let survivor = directly(fleet, cells[2], &config)?;
+    let paused = [Paused::cell(fleet, cells[0])?, Paused::cell(fleet, cells[1])?];
+    let (read, write, ready) = tokio::try_join!(
+        survivor.request(Method::GET, CONFIG_MAPS).send(),
+        survivor.request(Method::POST, CONFIG_MAPS).json(&config_map("refused")).send(),
+        survivor.request(Method::GET, "/readyz").send(),
+    )?;
+    for answer in [read, write] {
+        let is_retryable = answer.headers().contains_key("retry-after");
+        ensure!(matches!(answer.status().as_u16(), 503 | 504) && is_retryable, "{answer:?}");
+    }
+    ensure!(ready.text().await?.contains("[-]raft failed"));
+    ensure!(survivor.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await?.to_string().contains("kept"));
+
+    let recover = format!(
+        "cell recover --force-new-group --config {} --cluster {}",
+        config_path(fleet, cells[2]),
+        cluster.id
+    );
+    ensure!(run(fleet, &recover).is_err(), "its cell runs");
+    fleet.kill()?;
+    drop(paused);
+    eventually("recovered", async || Ok(run(fleet, &recover)?.contains("in epoch 1"))).await?;
+    // The old members come back too, and would be a majority.
+    fleet.start_again()?;
+    let client = fleet.client()?;
+    // A gateway begins with the routes that it had, so an old member may be asked first, and must refuse.
+    let written =
+        async || ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("after")).await.map(|_| true);
+    eventually("a write", written).await?;
+    eventually("three again", async || Ok(settled(&client, &cluster).await?.len() == 3)).await?;
+    for cell in settled(&client, &cluster).await? {
+        serves(fleet, cell).await?;
+        ensure!(names(&directly(fleet, cell, &config)?).await?.contains("after"));
+    }
+    // Whoever watched may have seen what is lost, and has to list again.
+    let version = made["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
+    let resumed = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=5&resourceVersion={version}");
+    let said = ApiClient::new(&config)?.request(Method::GET, &resumed).send().await?.text().await?;
+    ensure!(said.contains("Expired"), "{said}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaders_leave_a_draining_cell_and_come_back_to_it() -> Result<()> {
+    let fleet = Fleet::start(Options { cells: 3, demo: false, ..Options::default() })?;
+    let (client, cluster) = create(&fleet, 3).await?;
+    for number in 1..6 {
+        let request =
+            CreateCluster { replicas: Some(3), ..CreateCluster::named(format!("c{number}").parse()?) };
+        client.create_cluster(&cluster.organization, &request).await?;
+    }
+    let led = async |wanted: fn(&[u32]) -> bool| {
+        let leaders: Vec<u32> = client.cells().await?.iter().map(|cell| cell.leaders).collect();
+        Ok(leaders.iter().sum::<u32>() == 6 && wanted(&leaders))
+    };
+    let spread = |leaders: &[u32]| !leaders.contains(&0);
+    eventually("spread", async || led(spread).await).await?;
+    let said = run(&fleet, "cell drain cell-1 --leaders --timeout 90s")?;
+    ensure!(said.contains("6 replicas and 0 leaders"), "{said}");
+    eventually("all led elsewhere", async || led(|leaders| leaders[0] == 0).await).await?;
+    ensure!(run(&fleet, "cell list")?.contains("draining"));
+    run(&fleet, "cell resume cell-1")?;
+    eventually("spread again", async || led(spread).await).await
+}
+
+/// A cell that does nothing until this is dropped.
+struct Paused(Pid);
+
+impl Paused {
+    fn cell(fleet: &Fleet, cell: u8) -> Result<Paused> {
+        let pid = pid_of(fleet, cell)?;
+        kill(pid, Signal::SIGSTOP)?;
+        Ok(Paused(pid))
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        // It may have been killed.
+        let _ = kill(self.0, Signal::SIGCONT);
+    }
+}
+
+fn run(fleet: &Fleet, command: &str) -> Result<String> {
+    fleet.roadstead(&command.split(' ').collect::<Vec<_>>())
+}
+
+async fn eventually(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match holds().await {
+            Ok(true) => return Ok(()),
+            other => ensure!(Instant::now() < deadline, "never: {what}: {other:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// The numbers of a cluster's cells, once no operation runs on it.
+async fn settled(client: &Client, cluster: &Cluster) -> Result<Vec<u8>> {
+    let deadline = Instant::now() + PATIENCE;
+    let ids = loop {
+        let now = client.cluster(&cluster.organization, cluster.id).await?;
+        if now.operation.is_none() {
+            break now.cells;
+        }
+        ensure!(Instant::now() < deadline, "{:?}", client.operations(&now.organization, None).await?);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    let cells = client.cells().await?;
+    Ok(ids.iter().filter_map(|id| Some((1..).zip(&cells).find(|(_, cell)| cell.id == *id)?.0)).collect())
+}
+
+/// Whether a cell has a key or a checkpoint of the cluster.
+fn holds(fleet: &Fleet, cell: u8, cluster: &Cluster) -> Result<bool> {
+    let files = std::fs::read_dir(fleet.data().join(format!("cells/cell-{cell}/store/checkpoints")))?;
+    Ok(files.flatten().any(|file| file.file_name().to_string_lossy().contains(&cluster.id.to_string())))
+}
