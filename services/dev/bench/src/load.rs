@@ -253,7 +253,7 @@ fn written_at(event: &[u8]) -> Option<u64> {
 }
 
 /// Scheduled by nobody: it asks for a scheduler that does not run.
-fn pod(number: usize) -> Value {
+pub fn pod(number: usize) -> Value {
     json!({
         "metadata": {"name": format!("p{number}"), "labels": {"app": "many", "number": format!("{number}")}},
         "spec": {

@@ -95,6 +95,11 @@ impl Fleet {
         Ok(fleet)
     }
 
+    /// Further arguments of `up`, from the next start on.
+    pub fn add_words(&mut self, words: &[&str]) {
+        self.options.words.extend(words.iter().map(|word| (*word).to_owned()));
+    }
+
     /// After [`Fleet::stop`] or [`Fleet::kill`]: the same folder, the same ports.
     pub fn start_again(&mut self) -> Result<()> {
         // As Ctrl-C does, should this process be killed: nothing stays behind.

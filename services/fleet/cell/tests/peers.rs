@@ -152,9 +152,9 @@ async fn a_cell_without_a_replica_gets_nothing_of_a_cluster() {
     let call = |id, cluster_id, message: &'static [u8]| PeerCall { id, cluster_id, message: message.into() };
     let calls = vec![
         // "How far must a read see?", of a cluster that is not here.
-        call(1, cluster_id.clone(), &[2, 7]),
+        call(1, cluster_id.clone(), &[3, 1, 2, 7]),
         call(2, cluster_id.clone(), b"\xff\xff\xff"),
-        call(3, bytes::Bytes::from_static(b"short"), &[2, 7]),
+        call(3, bytes::Bytes::from_static(b"short"), &[3, 1, 2, 7]),
     ];
     frames.send(PeerFrame { calls, beat: 5, ..PeerFrame::default() }).await.unwrap();
     let (mut answers, mut beat) = (Vec::new(), 0);
@@ -168,7 +168,7 @@ async fn a_cell_without_a_replica_gets_nothing_of_a_cluster() {
     answers.sort_by_key(|answer| answer.id);
     let said = |place: usize| String::from_utf8_lossy(&answers[place].message).into_owned();
     assert!(said(0).contains("no replica"), "{}", said(0));
-    assert!(said(1).contains("none"), "{}", said(1));
+    assert!(said(1).contains("format 255 is unknown, this build reads 3"), "{}", said(1));
     assert_eq!(said(2), "");
 
     let open = RelayOpen { cluster_id, node: "n1".to_owned(), address: "127.0.0.1:10250".to_owned() };

@@ -57,7 +57,7 @@ fn main() -> ExitCode {
 async fn run(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
         Command::Up(options) => up::run(options).await,
-        Command::Cell { config, clouds } => service::cell(&config, clouds).await,
+        Command::Cell(asked) => client::cell(asked).await,
         Command::Gateway { config } => service::gateway(&config).await,
         Command::CloudLocal { config } => service::cloud_local(&config).await,
         Command::Node(command) => service::node(command).await,
@@ -68,6 +68,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Operation(asked) => client::operation(&asked.connection, asked.verb).await,
         Command::Member(asked) => client::member(&asked.connection, asked.verb).await,
         Command::Cluster(asked) => client::cluster(&asked.connection, asked.verb).await,
+        Command::Store(asked) => client::store(&asked.connection, asked.verb).await,
         Command::Org(asked) => client::org(&asked.connection, asked.verb).await,
         Command::Token(asked) => client::token(&asked.connection, asked.verb).await,
         Command::Completion { shell } => Ok(client::output::raw(&cli::completion(shell))?),

@@ -1,8 +1,8 @@
 //! What is at rest is sealed, each cluster's with a key of its own.
 //!
 //! A replica's data key is made with it and never leaves it. On the disk it is wrapped by the provider's key
-//! ([`Vault`], `data_keys`). What goes to peers is opened first:
-//! their disks have other keys, and the way there is encrypted.
+//! ([`Vault`], `data_keys`). What goes to peers is opened first: their disks have other keys, and the way there is
+//! encrypted.
 //!
 //! AES-256-GCM-SIV with random nonces: an entry may be written again under its old term and index after a crash,
 //! so nothing that could be counted is unique. Where a piece belongs (cluster, term, index) is authenticated with

@@ -156,8 +156,23 @@ impl Peers {
 
     /// Says which nodes of a cluster have their tunnel here; told to `cells`.
     pub(crate) fn hold(&self, cluster: TenantId, cells: Vec<CellId>, nodes: Vec<String>) {
-        self.held.lock().insert(cluster, Held { cells, nodes });
+        let mut held = self.held.lock();
+        // Most clusters have nothing to tell, and every change makes each link go through all that have.
+        if nodes.is_empty() && !held.contains_key(&cluster) {
+            return;
+        }
+        held.insert(cluster, Held { cells, nodes });
+        drop(held);
         self.held_changes.send_modify(|changes| *changes += 1);
+    }
+
+    /// The cells that are told of a cluster's tunnels, when they have changed.
+    pub(crate) fn share(&self, cluster: TenantId, mut cells: Vec<CellId>) {
+        cells.sort_unstable();
+        if let Some(held) = self.held.lock().get_mut(&cluster).filter(|held| held.cells != cells) {
+            held.cells = cells;
+            self.held_changes.send_modify(|changes| *changes += 1);
+        }
     }
 
     pub(crate) fn let_go(&self, cluster: TenantId) {
@@ -170,7 +185,7 @@ impl Peers {
     /// more than fits into one frame: a cell that comes back hears of all clusters at once.
     fn news(&self, cell: CellId, told: &mut HashMap<TenantId, Vec<String>>) -> (Vec<HeldTunnels>, bool) {
         let held = self.held.lock();
-        told.retain(|cluster, _| held.contains_key(cluster));
+        told.retain(|cluster, _| held.get(cluster).is_some_and(|held| held.cells.contains(&cell)));
         let (mut news, mut bytes) = (Vec::new(), 0);
         for (cluster, held) in held.iter().filter(|(_, held)| held.cells.contains(&cell)) {
             if told.get(cluster) != Some(&held.nodes) {
@@ -271,6 +286,8 @@ mod tests {
             providers: Vec::new(),
             egress: Default::default(),
             provider_key: None,
+            kms_plugin: None,
+            temperatures: Default::default(),
             ca_pem: String::new(),
             cert_pem: String::new(),
             key_pem: String::new(),
