@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::Shared;
+use crate::temperature::front;
 
 /// A client that has not finished its handshake by then is let go.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,18 +66,18 @@ enum Accepted {
     HandedOver(Giver),
 }
 
-async fn dialed(stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
+async fn dialed(stream: TcpStream, shared: &Arc<Shared>) -> std::io::Result<()> {
     // Watches and small answers must not wait for the peer's delayed acknowledgement.
     stream.set_nodelay(true)?;
     serve(stream, shared).await
 }
 
-async fn take(giver: Giver, shared: &Shared) -> std::io::Result<()> {
+async fn take(giver: Giver, shared: &Arc<Shared>) -> std::io::Result<()> {
     let late = std::io::Error::new(std::io::ErrorKind::TimedOut, "nothing was handed over");
     serve(tokio::time::timeout(HANDSHAKE_TIMEOUT, giver.take()).await.map_err(|_| late)??, shared).await
 }
 
-async fn serve<S>(stream: S, shared: &Shared) -> std::io::Result<()>
+async fn serve<S>(stream: S, shared: &Arc<Shared>) -> std::io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -96,16 +97,20 @@ where
     };
     let hello = start.client_hello();
     let id = hello.server_name().and_then(|name| name.split('.').next()).and_then(TenantId::from_dns_label);
-    let Some(hosted) = id.and_then(|id| shared.cluster(id)) else {
+    let found = match id {
+        Some(id) => {
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, front::tls(shared, id)).await.map_err(|_| late())?
+        }
+        None => None,
+    };
+    let Some((id, (tls, front))) = id.zip(found) else {
         // The same whether it never was or is gone.
         let mut stream = start.io;
         stream.write_all(&UNRECOGNIZED_NAME).await?;
         return Err(std::io::Error::other("no such cluster here"));
     };
-    let plane = hosted.plane();
-    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(plane.tls_config()))
-        .await
-        .map_err(|_| late())??;
+    let stream =
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(tls)).await.map_err(|_| late())??;
     let peer = stream
         .get_ref()
         .1
@@ -114,6 +119,6 @@ where
         .iter()
         .map(|certificate| certificate.clone().into_owned())
         .collect();
-    plane.serve(stream, peer).await;
+    front.serve(shared.clone(), id, stream, peer).await;
     Ok(())
 }

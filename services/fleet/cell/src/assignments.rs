@@ -30,12 +30,15 @@ pub struct Assignment {
     pub provider: String,
     #[serde(default)]
     pub node_pools: Vec<cloud_controllers::Pool>,
-    /// The cells with a replica, this one's among them, in the order of replica numbers. Alone when empty.
+    /// The cells with a replica, this one's among them, in the order in which they came. Alone when empty.
     #[serde(default)]
     pub replicas: Vec<Replica>,
     /// Whose certificates and tokens are refused. On disk, so that they are while the manager is away.
     #[serde(default)]
     pub revocations: Vec<Revoked>,
+    /// The reason, which may be empty, while a person wants it hibernated.
+    #[serde(default)]
+    pub hibernated: Option<String>,
     /// Whether a cell that does not have the cluster may make it. Never so after a restart: what was made is
     /// on disk then, and what was not the manager asks for again.
     #[serde(skip)]
@@ -54,6 +57,18 @@ pub struct Revoked {
 pub struct Replica {
     pub cell: CellId,
     pub address: std::net::SocketAddr,
+    #[serde(default)]
+    pub role: Role,
+}
+
+/// What a replica is in a change of the cluster's members.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    #[default]
+    Member,
+    Joining,
+    Leaving,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -99,10 +114,13 @@ impl Assignments {
         self.known.lock().values().cloned().collect()
     }
 
-    /// On disk when it returns.
+    pub(crate) fn get(&self, id: TenantId) -> Option<Assignment> {
+        self.known.lock().get(&id).cloned()
+    }
+
+    /// On disk when it returns. Under the cluster's order lock: other clusters do not wait for this one's syncs.
     pub(crate) fn put(&self, assignment: &Assignment) -> Result<(), AssignmentError> {
-        let mut known = self.known.lock();
-        if known.get(&assignment.cluster) == Some(assignment) {
+        if self.known.lock().get(&assignment.cluster) == Some(assignment) {
             return Ok(());
         }
         let path = self.path(assignment.cluster);
@@ -115,12 +133,11 @@ impl Assignments {
             File::open(&self.dir)?.sync_all()
         };
         write().map_err(|source| AssignmentError::Io { path: path.clone(), source })?;
-        known.insert(assignment.cluster, assignment.clone());
+        self.known.lock().insert(assignment.cluster, assignment.clone());
         Ok(())
     }
 
     pub(crate) fn remove(&self, id: TenantId) -> Result<(), AssignmentError> {
-        let mut known = self.known.lock();
         let path = self.path(id);
         // On disk as well when it returns: nobody asks again, and one that came back would be an error at every
         // start, since its data is gone.
@@ -130,7 +147,7 @@ impl Assignments {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(source) => return Err(AssignmentError::Io { path, source }),
         }
-        known.remove(&id);
+        self.known.lock().remove(&id);
         Ok(())
     }
 
@@ -156,6 +173,7 @@ mod tests {
             node_pools: Vec::new(),
             replicas: Vec::new(),
             revocations: vec![Revoked { user: "ann@example.com".to_owned(), before_ms: 1 }],
+            hibernated: None,
             founding: false,
         }
     }

@@ -211,6 +211,13 @@ impl Seat {
         cloud_controllers::run(config, stop).await;
     }
 
+    /// Whether the loops have anything to look after: machines and balancers change without a write to the cluster.
+    pub(crate) fn is_in_use(&self, group: &Group) -> bool {
+        let has_pools = self.wanted.borrow().pools.iter().any(|pool| pool.size > 0 || pool.deleting);
+        let has_balancers = !self.control.status().borrow().balancers.is_empty();
+        has_pools || has_balancers || group.space().snapshot(COLLECTION).range(ENTRY, None).next().is_some()
+    }
+
     pub(crate) fn report(&self) -> CloudReport {
         let status = self.control.status().borrow().clone();
         CloudReport {

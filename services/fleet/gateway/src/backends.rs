@@ -85,6 +85,7 @@ pub(crate) async fn watch(routes: Routes, backends: Backends) {
             watched.entry(address).or_insert_with(|| watching.spawn(look(address, backends)));
         }
         while watching.try_join_next().is_some() {}
+        routes.pause().await;
         if table.changed().await.is_err() {
             return;
         }

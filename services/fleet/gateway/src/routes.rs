@@ -17,6 +17,9 @@ use crate::Config;
 /// Between attempts to reach the manager. Routing goes on meanwhile.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
+/// Half a second for 10,000 routes; a hundred times what one takes to write.
+const PAUSE_PER_ROUTE: Duration = Duration::from_micros(50);
+
 pub(crate) type Table = HashMap<String, Vec<SocketAddr>>;
 
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +65,26 @@ impl Routes {
         self.table.send_replace(table);
     }
 
+    /// Changes some routes; those without addresses go.
+    fn update(&self, changed: Table) {
+        self.table.send_modify(|table| {
+            for (name, addresses) in changed {
+                match addresses.is_empty() {
+                    true => table.remove(&name),
+                    false => table.insert(name, addresses),
+                };
+            }
+            table.shrink_to(2 * table.len());
+        });
+    }
+
+    /// For whoever goes through the whole table after a change: a pause in which more changes gather, so that this
+    /// takes the same small share of the time in a fleet of any size.
+    pub(crate) async fn pause(&self) {
+        let routes = u32::try_from(self.table.borrow().len()).unwrap_or(u32::MAX);
+        tokio::time::sleep(PAUSE_PER_ROUTE * routes).await;
+    }
+
     fn save(&self, path: &Path) -> std::io::Result<()> {
         let bytes = serde_json::to_vec(&*self.table.borrow())?;
         let fresh = path.with_extension("new");
@@ -73,10 +96,25 @@ impl Routes {
     }
 }
 
-/// Keeps the table equal to the manager's, for ever.
+/// Keeps the table equal to the manager's, and the file to the table, for ever.
 pub(crate) async fn follow(config: Config, routes: Routes) {
+    tokio::join!(keep_saved(&config.state_file, &routes), keep_current(&config, &routes));
+}
+
+async fn keep_saved(path: &Path, routes: &Routes) {
+    let mut table = routes.subscribe();
+    while table.changed().await.is_ok() {
+        let (saving, to) = (routes.clone(), path.to_owned());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || saving.save(&to)).await {
+            tracing::warn!(%error, file = %path.display(), "routing table not saved");
+        }
+        routes.pause().await;
+    }
+}
+
+async fn keep_current(config: &Config, routes: &Routes) {
     loop {
-        match stream(&config, &routes).await {
+        match stream(config, routes).await {
             Ok(()) => tracing::info!("the manager ended the stream of routes"),
             Err(error) => tracing::debug!(%error, "no routes from the manager; keeping what there is"),
         }
@@ -97,7 +135,10 @@ async fn stream(config: &Config, routes: &Routes) -> Result<(), Box<dyn std::err
         .tls_config(tls)?
         .connect()
         .await?;
-    let mut tables = RoutingClient::new(channel).watch_routes(WatchRoutesRequest {}).await?.into_inner();
+    let mut tables = RoutingClient::new(channel)
+        .watch_routes(WatchRoutesRequest { takes_partial: true })
+        .await?
+        .into_inner();
     while let Some(message) = tables.message().await? {
         let mut table = Table::new();
         for route in message.routes {
@@ -105,11 +146,8 @@ async fn stream(config: &Config, routes: &Routes) -> Result<(), Box<dyn std::err
                 route.addresses.iter().filter_map(|address| address.parse().ok()).collect();
             table.insert(route.server_name.to_ascii_lowercase(), addresses);
         }
-        tracing::debug!(routes = table.len(), "new routing table");
-        routes.replace(table);
-        if let Err(error) = routes.save(&config.state_file) {
-            tracing::warn!(%error, file = %config.state_file.display(), "routing table not saved");
-        }
+        tracing::debug!(routes = table.len(), partial = message.partial, "new routes");
+        if message.partial { routes.update(table) } else { routes.replace(table) }
     }
     Ok(())
 }

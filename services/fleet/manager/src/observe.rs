@@ -42,6 +42,12 @@ impl Observed {
         self.0.read().leaders.get(&cluster).map(|(_, cell)| *cell)
     }
 
+    /// How many clusters of several replicas the cell leads.
+    pub(crate) fn leaders_on(&self, cell: CellId) -> u32 {
+        let led = self.0.read().leaders.values().filter(|(_, leader)| *leader == cell).count();
+        u32::try_from(led).unwrap_or(u32::MAX)
+    }
+
     /// `cells` in the order in which one should try them: the leader, those that answer, the others.
     pub(crate) fn by_preference(&self, cluster: TenantId, cells: &[CellId]) -> Vec<CellId> {
         let leader = self.leader(cluster);
@@ -82,6 +88,9 @@ pub(crate) async fn look(state: &State) {
     let mut fleet = Fleet::default();
     for (cell, leads) in cells.iter().zip(answers) {
         fleet.cells.insert(cell.id, leads.is_some());
+        if leads.is_none() {
+            state.temperatures.forget(cell.id);
+        }
         for (cluster, term) in leads.into_iter().flatten() {
             let newest = fleet.leaders.entry(cluster).or_insert((term, cell.id));
             if newest.0 < term {
@@ -102,6 +111,7 @@ async fn ask(state: &State, cell: &CellRow) -> Option<Vec<(TenantId, u64)>> {
     let answer = tokio::time::timeout(PATIENCE, client.health(HealthRequest {})).await.ok()?;
     match answer {
         Ok(answer) => {
+            state.temperatures.learn(cell.id, answer.get_ref());
             let leads = answer.into_inner().leads;
             Some(leads.iter().filter_map(|led| Some((led.cluster_id.parse().ok()?, led.term))).collect())
         }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::labels::{Labels, LabelsPatch, present};
+use crate::temperature::{Hibernation, Temperature};
 
 /// Where a cluster is in its life. Moves are made by the manager's driver alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -42,11 +43,17 @@ pub struct Cluster {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
     pub state: ClusterState,
+    /// As its cells last said, about a second ago.
+    #[serde(default)]
+    pub temperature: Temperature,
+    /// There while a person has it hibernated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hibernation: Option<Hibernation>,
     pub kubernetes_version: String,
-    /// Members of its Raft group, 1 or 3.
+    /// Members that its Raft group is to have: 1, 3 or 5.
     #[serde(default = "one")]
     pub replicas: u8,
-    /// The cells that host its replicas.
+    /// The cells that host its replicas; during a change, both those that come and those that go.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub cells: Vec<CellId>,
@@ -79,9 +86,9 @@ pub struct CreateCluster {
     /// One of `/api/v1/versions`; the default one when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes_version: Option<String>,
-    /// 1 or 3; 1 when absent.
+    /// 1, 3 or 5; 1 when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1, maximum = 3)]
+    #[schema(minimum = 1, maximum = 5)]
     pub replicas: Option<u8>,
     /// Cloud provider of its load balancers, and of node pools that name none; the fleet's first when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]

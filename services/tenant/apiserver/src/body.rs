@@ -45,6 +45,18 @@ pub fn observed(body: Body, seen: impl FnMut(usize) + Send + Unpin + 'static) ->
     Observed { body, seen }.boxed_unsync()
 }
 
+/// `response`, which keeps `held` for as long as it is being streamed.
+pub fn while_sent(response: Response, held: impl Send + Unpin + 'static) -> Response {
+    if http_body::Body::size_hint(response.body()).exact().is_some() {
+        return response;
+    }
+    response.map(|body| {
+        observed(body, move |_| {
+            let _held = &held;
+        })
+    })
+}
+
 struct Observed<F> {
     body: Body,
     seen: F,

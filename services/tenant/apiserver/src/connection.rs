@@ -5,16 +5,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_ids::TenantId;
 use base_net::drained::Drained;
 use base_turns::Lane;
+use futures::FutureExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
 
-use crate::body::erase;
+use crate::body::{Request, Response, erase};
 use crate::pipeline;
 use crate::plane::ControlPlane;
 
@@ -85,30 +88,49 @@ impl ControlPlane {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let plane = self.clone();
-        let service = service_fn(move |request: hyper::Request<Incoming>| {
-            let (plane, peer) = (plane.clone(), peer.clone());
-            async move {
-                Ok::<_, Infallible>(
-                    pipeline::handle(plane, peer, request.map(|body| erase(Drained::new(body)))).await,
-                )
+        let answer = move |request| plane.answer(peer.clone(), request);
+        serve_connection(self.tenant, stream, &self.lane, self.tasks.stopping(), answer).await;
+    }
+
+    /// Answers one request, for whoever serves the connection themselves.
+    pub fn answer(
+        self: &Arc<ControlPlane>,
+        peer: PeerCertificates,
+        request: Request,
+    ) -> impl Future<Output = Response> + Send + use<> {
+        pipeline::handle(self.clone(), peer, request)
+    }
+}
+
+/// HTTP on a connection whose TLS is done, in `lane`'s turns, until the client is done or `stopping` is cancelled.
+pub async fn serve_connection<S, F>(
+    tenant: TenantId,
+    stream: S,
+    lane: &Lane,
+    stopping: CancellationToken,
+    answer: impl Fn(Request) -> F + Send + 'static,
+) where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    F: Future<Output = Response> + Send + 'static,
+{
+    let service = service_fn(move |request: hyper::Request<Incoming>| {
+        // Boxed, or a watch's stream would keep the room for it as long as it lasts.
+        answer(request.map(|body| erase(Drained::new(body)))).map(Ok::<_, Infallible>).boxed()
+    });
+    let http = http(lane);
+    let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let ended = lane.in_turn(async {
+        tokio::select! {
+            ended = connection.as_mut() => ended,
+            () = stopping.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                tokio::time::timeout(GRACE, connection.as_mut()).await.unwrap_or(Ok(()))
             }
-        });
-        let http = http(&self.lane);
-        let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
-        let stopping = self.tasks.stopping();
-        let ended = self.in_turn(async {
-            tokio::select! {
-                ended = connection.as_mut() => ended,
-                () = stopping.cancelled() => {
-                    connection.as_mut().graceful_shutdown();
-                    tokio::time::timeout(GRACE, connection.as_mut()).await.unwrap_or(Ok(()))
-                }
-            }
-        });
-        let ended = ended.await;
-        if let Err(cause) = ended {
-            // Clients drop connections all the time; this is for whoever looks into one of them.
-            tracing::debug!(tenant = %self.tenant, error = %cause, "connection ended");
         }
+    });
+    let ended = ended.await;
+    if let Err(cause) = ended {
+        // Clients drop connections all the time; this is for whoever looks into one of them.
+        tracing::debug!(%tenant, error = %cause, "connection ended");
     }
 }

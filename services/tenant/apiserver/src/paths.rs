@@ -120,7 +120,7 @@ fn index(call: &Call, merged: Option<&Merged>) -> Response {
     json_answer(call, &json!({"paths": paths}))
 }
 
-fn version() -> Value {
+pub fn version() -> Value {
     let (major, minor) = VERSION[1..].split_once('.').unwrap_or(("1", "0"));
     let minor = minor.split('.').next().unwrap_or_default();
     json!({

@@ -95,25 +95,15 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Ready to serve when it returns. Starts nothing that runs.
     pub fn start(config: Config) -> Result<Arc<ControlPlane>, StartError> {
+        ControlPlane::start_in(Lane::new(), config)
+    }
+
+    /// The same for a cluster that has its part of the processor already, since its connections outlast its planes.
+    pub fn start_in(lane: Lane, config: Config) -> Result<Arc<ControlPlane>, StartError> {
         let Config { tenant, group, pki, clock, dialer, egress, mount, dns_names, ip_addresses, tasks } =
             config;
         let tasks = tasks.child();
-        let mut ip_addresses = ip_addresses;
-        for own in [SERVICE_IP, IpAddr::V4(Ipv4Addr::LOCALHOST)] {
-            if !ip_addresses.contains(&own) {
-                ip_addresses.push(own);
-            }
-        }
-        let identity = pki.server_identity(&dns_names, &ip_addresses).map_err(StartError::Identity)?;
-        let bundle = pki.client_ca_bundle();
-        let tls = tls::server(&identity, Some((&bundle, ClientAuth::Optional)), &["h2", "http/1.1"])
-            .map_err(StartError::Tls)?;
-        // A session cache of its own per cluster would be most of what an idle one costs, and a shared one
-        // would let a session of one cluster be resumed in another.
-        let mut tls = Arc::unwrap_or_clone(tls);
-        tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
-        tls.send_tls13_tickets = 0;
-        let tls = Arc::new(tls);
+        let tls = serving_tls(&serving_identity(&pki, &dns_names, ip_addresses)?, &pki.client_ca_bundle())?;
         let authority = Arc::new(Authority::new(group.space().clone()));
         let authorizer: SharedAuthorizer = authority.clone();
         let services = Arc::new(Services(group.space().clone()));
@@ -148,7 +138,7 @@ impl ControlPlane {
             bodies: Arc::new(Semaphore::new(LARGE_BODIES_KIB)),
             metrics,
             tasks,
-            lane: Lane::new(),
+            lane,
             front_proxy: OnceLock::new(),
             aggregated: Aggregated::default(),
             kubelet_tls: OnceLock::new(),
@@ -210,6 +200,34 @@ impl ControlPlane {
     pub async fn stop(&self, patience: Duration) -> bool {
         self.tasks.stop(patience).await
     }
+}
+
+/// A serving certificate for these names and addresses, and for those that every cluster has.
+pub(crate) fn serving_identity(
+    pki: &ClusterPki,
+    dns_names: &[String],
+    mut ip_addresses: Vec<IpAddr>,
+) -> Result<base_net::pki::Issued, StartError> {
+    for own in [SERVICE_IP, IpAddr::V4(Ipv4Addr::LOCALHOST)] {
+        if !ip_addresses.contains(&own) {
+            ip_addresses.push(own);
+        }
+    }
+    pki.server_identity(dns_names, &ip_addresses).map_err(StartError::Identity)
+}
+
+pub(crate) fn serving_tls(
+    identity: &base_net::pki::Issued,
+    client_ca_bundle: &str,
+) -> Result<Arc<rustls::ServerConfig>, StartError> {
+    let tls = tls::server(identity, Some((client_ca_bundle, ClientAuth::Optional)), &["h2", "http/1.1"])
+        .map_err(StartError::Tls)?;
+    // A session cache of its own per cluster would be most of what an idle one costs, and a shared one
+    // would let a session of one cluster be resumed in another.
+    let mut tls = Arc::unwrap_or_clone(tls);
+    tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    tls.send_tls13_tickets = 0;
+    Ok(Arc::new(tls))
 }
 
 impl std::fmt::Debug for ControlPlane {

@@ -77,7 +77,7 @@ const REMEMBERED_TOKENS: usize = 512;
 const DELETION_LEEWAY_SECONDS: i64 = 60;
 
 /// See [`base_net::pki::BACKDATE`].
-const BACKDATE_SECONDS: i64 = base_net::pki::BACKDATE.as_secs().cast_signed();
+pub(crate) const BACKDATE_SECONDS: i64 = base_net::pki::BACKDATE.as_secs().cast_signed();
 
 /// Authenticates requests to one cluster.
 pub struct Authenticator {
@@ -317,7 +317,7 @@ fn service_account(claims: &Claims) -> UserInfo {
 }
 
 /// CN is the user, each O a group. A certificate without a CN names nobody.
-fn certified(certificate: &X509Certificate<'_>, der: &[u8]) -> Option<UserInfo> {
+pub(crate) fn certified(certificate: &X509Certificate<'_>, der: &[u8]) -> Option<UserInfo> {
     if let Ok(Some(usage)) = certificate.extended_key_usage()
         && !usage.value.client_auth
         && !usage.value.any
@@ -345,7 +345,7 @@ fn front_proxied(headers: &HeaderMap) -> Option<UserInfo> {
 
 /// The token of `Authorization: Bearer`, or of a WebSocket subprotocol, since browsers can't set headers
 /// on those. An empty one counts as none, as it does upstream.
-fn bearer(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn bearer(headers: &HeaderMap) -> Option<String> {
     if let Some(text) = first(headers, "authorization") {
         let mut words = text.trim().splitn(3, ' ');
         if words.next().is_some_and(|scheme| scheme.eq_ignore_ascii_case("bearer")) {

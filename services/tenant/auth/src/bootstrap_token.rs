@@ -87,6 +87,18 @@ pub(crate) fn authenticate(space: &Space, token: &str, now: Timestamp) -> Option
     Some(UserInfo { name: format!("system:bootstrap:{id}"), groups, extra, ..UserInfo::default() })
 }
 
+/// Every token that is good for authentication at `now`.
+pub(crate) fn all(space: &Space, now: Timestamp) -> Vec<String> {
+    let (secrets, prefix) = (space.snapshot("secrets"), format!("{NAMESPACE}/bootstrap-token-"));
+    let tokens = secrets.range(&prefix, None).filter_map(|entry| {
+        let stored: serde_json::Value = stored::body(entry)?;
+        let secret =
+            String::from_utf8(STANDARD.decode(stored["data"]["token-secret"].as_str()?).ok()?).ok()?;
+        Some(format!("{}.{secret}", entry.key.name.strip_prefix(&prefix)?))
+    });
+    tokens.filter(|token| authenticate(space, token, now).is_some()).collect()
+}
+
 /// `system:bootstrappers:` and letters, digits, `:`, `-`, not ending in the latter two.
 fn is_bootstrap_group(group: &str) -> bool {
     let Some(rest) = group.strip_prefix("system:bootstrappers:") else { return false };

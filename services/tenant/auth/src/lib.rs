@@ -26,6 +26,7 @@ mod revocations;
 mod stored;
 mod token;
 mod token_request;
+mod verifier;
 
 pub use authenticate::{Authenticator, Credentials, Identity, Refusal};
 pub use authority::{Authority, forbidden};
@@ -37,3 +38,4 @@ pub use rbac::{Grant, NoEscalation, Rbac, Rule, covers};
 pub use revocations::Revocation;
 pub use token::{BoundTo, Claims, ISSUER, KubernetesClaims, Reference, TokenError, TokenIssuer, TokenKeys};
 pub use token_request::issue_token;
+pub use verifier::Verifier;

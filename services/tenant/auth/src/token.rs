@@ -132,7 +132,7 @@ impl TokenIssuer {
 }
 
 /// Verifies tokens: the public half.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TokenKeys {
     key_id: String,
     point: Vec<u8>,

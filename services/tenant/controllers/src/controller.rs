@@ -8,6 +8,7 @@ use api_reconcile::Plan;
 use base_clock::Timestamp;
 use tenant_client::Elsewhere;
 
+use crate::agenda::Timers;
 use crate::catalog::ResourceId;
 use crate::world::World;
 
@@ -91,6 +92,10 @@ pub trait Controller: Send {
     /// Its plans compute for longer than other clusters should wait.
     fn takes_long(&self) -> bool {
         false
+    }
+    /// Whether it may be stopped while it waits for something.
+    fn timers(&self, _world: &World, _now: Now) -> Timers {
+        Timers::InMemory
     }
     /// Rounds at a time. Upstream's default for most controllers is 5.
     fn workers(&self) -> usize {

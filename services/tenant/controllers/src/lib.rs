@@ -11,6 +11,7 @@
 //! Not here: who may write (the API decides), what is durable (the store does), leadership (the caller
 //! starts and stops [`Controllers::run`] with it).
 
+mod agenda;
 mod catalog;
 mod controller;
 mod convert;
@@ -28,6 +29,7 @@ mod policies;
 mod volumes;
 mod workloads;
 
+pub use agenda::{Agenda, Outlook, Timers};
 pub use catalog::{Catalog, Resource, ResourceId};
 pub use controller::{Change, ChangeKind, Controller, Key, News, Now};
 pub use runner::{SignError, SignProfile, Signer};

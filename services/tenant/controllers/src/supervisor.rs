@@ -20,6 +20,7 @@ use tenant_client::{Elsewhere, Recorder, ServedElsewhere, SharedApi, UserInfo, W
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::agenda::{Agenda, Outlook, Timers};
 use crate::catalog::{self, Catalog, Origin, ResourceId, res};
 use crate::cluster::definitions;
 use crate::cluster::endpoint::API_SERVER;
@@ -48,6 +49,8 @@ pub struct Config {
     pub api_end: (std::net::Ipv4Addr, u16),
     /// Every resource the cluster serves; [`Catalog::built_in`] unless custom resources come to it.
     pub catalog: Catalog,
+    /// Through which the host asks what is left to do.
+    pub agenda: Arc<Agenda>,
 }
 
 impl Config {
@@ -66,6 +69,7 @@ impl Config {
             // cluster's own port there when stock kubelets can join (DESIGN §7).
             api_end: (std::net::Ipv4Addr::new(192, 0, 2, 1), 6443),
             catalog: Catalog::built_in(),
+            agenda: Arc::default(),
         }
     }
 }
@@ -135,6 +139,7 @@ struct Desk {
 }
 
 struct Supervisor {
+    agenda: Arc<Agenda>,
     desks: Vec<Desk>,
     /// Which desks a resource concerns.
     concerned: Vec<Vec<usize>>,
@@ -186,6 +191,7 @@ impl Supervisor {
             .map(|controller| Desk { controller, queue: Queue::new(Backoff::CONTROLLER), api: None })
             .collect();
         Supervisor {
+            agenda: config.agenda,
             desks,
             concerned,
             lists: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
@@ -246,8 +252,37 @@ impl Supervisor {
                     self.drain(&mut sources);
                 }
                 () = sleep => {}
+                // Last: all that has happened is taken in before.
+                () = self.agenda.asked.notified() => {
+                    self.agenda.answer.send_replace(self.outlook());
+                }
             }
         }
+    }
+
+    fn outlook(&self) -> Outlook {
+        let (world, now) = (&self.world, self.now());
+        let writes = !self.jobs.is_empty() || !self.recorder.is_idle() || self.lease_write.is_some();
+        // What aggregated servers have changes without a write here.
+        let aggregates = world.all(res::API_SERVICES).any(|service| catalog::elsewhere(service));
+        // The scheduler's work, and it has timers for it.
+        let schedules =
+            world.count(res::NODES) > 0 && world.all(res::PODS).any(|pod| world.node_of(pod).is_none());
+        if writes || aggregates || schedules {
+            return Outlook::Busy;
+        }
+        let mut timers = Vec::new();
+        for Desk { controller, queue, .. } in &self.desks {
+            if queue.has_ready() || !controller.resources().iter().all(|id| world.is_synced(*id)) {
+                return Outlook::Busy;
+            }
+            match queue.next_at().map(|at| (at, controller.timers(world, now))) {
+                Some((_, Timers::InMemory)) => return Outlook::Busy,
+                Some((at, Timers::Stored)) => timers.push(at.saturating_sub(now.mono)),
+                Some((_, Timers::Heartbeats)) | None => {}
+            }
+        }
+        Outlook::Idle { due: timers.into_iter().min().and_then(|left| now.wall.checked_add(left).ok()) }
     }
 
     /// Asks what aggregated servers have, if it is time to and nobody is asking. Returns when it will be.

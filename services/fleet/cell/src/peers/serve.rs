@@ -106,7 +106,10 @@ async fn answer(
     let writing = shared.tasks.child();
     writing.spawn(write(ready, frames.clone()));
     let slots = Arc::new(Semaphore::new(ANSWERING));
-    while let Ok(Some(frame)) = inbound.message().await {
+    let broke = |status: &Status| {
+        tracing::info!(cell = %from, error = status as &dyn std::error::Error, "the connection from another cell broke");
+    };
+    while let Ok(Some(frame)) = inbound.message().await.inspect_err(broke) {
         for held in frame.tunnels {
             // Of clusters that are not open yet as well: it is said once. Whether that cell has a replica is
             // looked at when it matters.
@@ -135,9 +138,9 @@ async fn answer(
     writing.stop(std::time::Duration::ZERO).await;
 }
 
-async fn reply(shared: &Shared, from: CellId, call: PeerCall) -> PeerAnswer {
+async fn reply(shared: &Arc<Shared>, from: CellId, call: PeerCall) -> PeerAnswer {
     let message = match tenant(&call.cluster_id) {
-        Some(cluster) => shared.host.receive(cluster, from, &call.message).await,
+        Some(cluster) => shared.receive(cluster, from, &call.message).await,
         // Unintelligible to the other side, which is what it asked for.
         None => bytes::Bytes::new(),
     };

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 
 use base_ids::{CellId, Slug, TenantId};
+use fleet_model::membership::CellState;
 
-use super::{Db, DbError, Read, Row, sql};
+use super::{Db, DbError, Read, Row, sql, undecodable};
 
 /// A cell as it is stored.
 #[derive(Debug, Clone)]
@@ -14,16 +15,19 @@ pub(crate) struct CellRow {
     pub(crate) rpc_address: SocketAddr,
     pub(crate) capacity: u32,
     pub(crate) clusters: u32,
+    pub(crate) state: CellState,
 }
 
 impl Read for CellRow {
     fn read(row: &Row) -> Result<CellRow, sqlx::Error> {
+        let state = row.text("state")?;
         Ok(CellRow {
             id: row.parsed("id")?,
             name: row.parsed("name")?,
             rpc_address: row.parsed("rpc_address")?,
             capacity: row.count("capacity")?,
             clusters: row.count("clusters")?,
+            state: CellState::parse(&state).ok_or_else(|| undecodable("state", state))?,
         })
     }
 }
@@ -75,7 +79,7 @@ impl Db {
     }
 
     pub(crate) async fn cells(&self) -> Result<Vec<CellRow>, DbError> {
-        self.all(sql("SELECT id, name, rpc_address, capacity,
+        self.all(sql("SELECT id, name, rpc_address, capacity, state,
                  (SELECT COUNT(*) FROM cluster_replicas r WHERE r.cell_id = cells.id) AS clusters
              FROM cells ORDER BY name"))
             .await
@@ -91,7 +95,20 @@ impl Db {
              FROM cluster_replicas r
                  JOIN clusters c ON c.id = r.cluster_id
                  JOIN cells ON cells.id = r.cell_id
-             WHERE c.state <> 'deleting' ORDER BY r.cluster_id, r.number"))
+             WHERE c.state <> 'deleting' AND r.role <> 'joining' ORDER BY r.cluster_id, r.number"))
             .await
+    }
+
+    /// The same of one cluster.
+    pub(crate) async fn routes_of(&self, id: TenantId) -> Result<Vec<RouteRow>, DbError> {
+        self.all(
+            sql("SELECT r.cluster_id, r.cell_id, cells.api_address
+             FROM cluster_replicas r
+                 JOIN clusters c ON c.id = r.cluster_id
+                 JOIN cells ON cells.id = r.cell_id
+             WHERE c.id = $1 AND c.state <> 'deleting' AND r.role <> 'joining' ORDER BY r.number")
+            .bind(id),
+        )
+        .await
     }
 }

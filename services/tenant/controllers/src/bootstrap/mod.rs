@@ -13,6 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD};
 use serde_json::{Map, Value, json};
 
+use crate::agenda::Timers;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, Controller, Key, Now};
 use crate::convert;
@@ -76,6 +77,9 @@ impl ClusterInfoSigner {
 impl Controller for ClusterInfoSigner {
     fn name(&self) -> &'static str {
         "bootstrap-signer"
+    }
+    fn timers(&self, _world: &World, _now: Now) -> Timers {
+        Timers::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::CONFIG_MAPS, res::SECRETS, res::NAMESPACES]
@@ -160,6 +164,9 @@ pub struct TokenCleaner;
 impl Controller for TokenCleaner {
     fn name(&self) -> &'static str {
         "token-cleaner"
+    }
+    fn timers(&self, _world: &World, _now: Now) -> Timers {
+        Timers::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SECRETS]

@@ -15,6 +15,7 @@ use api_reconcile::{Action, Plan, Subject};
 use base_clock::{Timestamp, rfc3339};
 use serde_json::{Value, json};
 
+use crate::agenda::Timers;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
 use crate::convert;
@@ -39,6 +40,9 @@ const KEEP_PENDING: Duration = Duration::from_secs(24 * 3600);
 impl Controller for Certificates {
     fn name(&self) -> &'static str {
         "certificate-controller"
+    }
+    fn timers(&self, _world: &World, _now: Now) -> Timers {
+        Timers::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SIGNING_REQUESTS, res::NODES]

@@ -14,6 +14,7 @@ use api_reconcile::{Action, EventText, PatchKind, Plan};
 use base_clock::{Timestamp, rfc3339};
 use serde_json::{Value, json};
 
+use crate::agenda::Timers;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, ChangeKind, Controller, Key, Now};
 use crate::convert;
@@ -47,6 +48,14 @@ impl Controller for NodeLifecycle {
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::NODES, res::LEASES, res::PODS]
+    }
+    /// How long pods have borne their node's trouble is known here alone.
+    fn timers(&self, world: &World, now: Now) -> Timers {
+        let is_troubled =
+            |heard: &Heard| heard.driving_since.is_some() || now.mono.saturating_sub(heard.at) >= GRACE;
+        let has_pods = |node: &str| world.pods_on(node).any(|pod| !world.is_deleting(pod));
+        let waits = self.heard.iter().any(|(node, heard)| is_troubled(heard) && has_pods(node));
+        if waits { Timers::InMemory } else { Timers::Heartbeats }
     }
 
     fn concerns(&mut self, world: &World, change: &Change<'_>, now: Now, wake: &mut dyn FnMut(Key)) {

@@ -9,6 +9,7 @@ use base_clock::{Timestamp, rfc3339};
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
+use crate::agenda::Timers;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, Controller, Key, Now};
 use crate::convert;
@@ -20,6 +21,9 @@ pub struct CronJobs;
 impl Controller for CronJobs {
     fn name(&self) -> &'static str {
         "cronjob-controller"
+    }
+    fn timers(&self, _world: &World, _now: Now) -> Timers {
+        Timers::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::CRON_JOBS, res::JOBS]

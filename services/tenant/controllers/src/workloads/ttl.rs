@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api_reconcile::{Action, Plan};
 
+use crate::agenda::Timers;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, ChangeKind, Controller, Key, Now};
 use crate::convert;
@@ -15,6 +16,9 @@ pub struct FinishedJobs;
 impl Controller for FinishedJobs {
     fn name(&self) -> &'static str {
         "ttl-after-finished-controller"
+    }
+    fn timers(&self, _world: &World, _now: Now) -> Timers {
+        Timers::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::JOBS]

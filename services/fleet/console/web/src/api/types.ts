@@ -64,6 +64,8 @@ export type Cluster = {
   cells?: string[];
   provider?: string;
   labels?: Record<string, string>;
+  temperature?: string;
+  hibernation?: { reason?: string } | null;
   server_name: string;
   created_at: string;
   operation?: string | null;

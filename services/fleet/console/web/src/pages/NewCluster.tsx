@@ -14,6 +14,7 @@ export const SLUG_HINT = "Small letters, digits and hyphens, beginning with a le
 const replicas = [
   { value: "1", text: "1: for trying things out" },
   { value: "3", text: "3: survives the loss of a machine" },
+  { value: "5", text: "5: survives the loss of two" },
 ];
 
 export function NewCluster() {

@@ -102,6 +102,8 @@ const words: Record<string, string> = {
   "cluster.create": "Creating the cluster",
   "cluster.delete": "Deleting the cluster",
   "nodepool.create": "Creating a node pool",
+  "cluster.resize": "Changing the number of replicas",
+  "cluster.move": "Moving a replica",
   "nodepool.resize": "Resizing a node pool",
   "nodepool.delete": "Deleting a node pool",
 };

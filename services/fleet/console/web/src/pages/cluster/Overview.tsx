@@ -28,6 +28,7 @@ export function Overview() {
           rows={[
             ["Kubernetes", cluster.kubernetes_version],
             ["Replicas", String(cluster.replicas)],
+            ["Temperature", [cluster.temperature, cluster.hibernation?.reason].filter(Boolean).join(": ")],
             ["Nodes", <NodeCount key="nodes" />],
             ["Pods", <PodCount key="pods" />],
             ["Created", <span key="age"><Age of={cluster.created_at} /> ago</span>],

@@ -1,0 +1,69 @@
+//! Hibernating and waking a cluster on purpose: a column of its row, which goes to its cells with the assignment.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::http::StatusCode;
+use base_ids::TenantId;
+use fleet_model::{Cluster, Hibernation, Problem};
+
+use super::access::InCluster;
+use super::body::{BodyOrDefault, check_description};
+use super::clusters::drive_soon;
+use super::{Answer, Shared};
+use crate::State;
+use crate::problem::{Failure, Faults};
+
+/// How long a request waits for the cluster's cells. They are told until they have heard it.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate", operation_id = "hibernate_cluster",
+    params(("organization" = String, Path), ("cluster" = String, Path)), request_body = Option<Hibernation>,
+    responses((status = 200, description = "Its clients get 503 and the reason until it is woken; its pods run on.", body = Cluster),
+        (status = 202, description = "One of its cells has not heard of it yet, and is told until it has.", body = Cluster),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
+        (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn hibernate(
+    state: Shared,
+    at: InCluster,
+    BodyOrDefault(request): BodyOrDefault<Hibernation>,
+) -> Answer<(StatusCode, Json<Cluster>)> {
+    let mut faults = Faults::default();
+    faults.note("/reason", check_description(&request.reason));
+    faults.none()?;
+    set(&state, at.cluster.id, Some(&request.reason)).await
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "It serves requests.", body = Cluster),
+        (status = 202, description = "One of its cells has not heard of it yet, and is told until it has.", body = Cluster),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
+        (status = 422, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn wake(state: Shared, at: InCluster) -> Answer<(StatusCode, Json<Cluster>)> {
+    let answer = set(&state, at.cluster.id, None).await?;
+    if answer.0 == StatusCode::OK {
+        // One that hibernated by itself has the same assignment as before.
+        let request = fleet_rpc::WakeClusterRequest { cluster_id: at.cluster.id.to_string() };
+        crate::replicas::ask(&state, &at.cluster, |mut cell| {
+            let request = request.clone();
+            async move { cell.wake_cluster(request).await }
+        })
+        .await?;
+    }
+    Ok(answer)
+}
+
+async fn set(state: &Arc<State>, id: TenantId, reason: Option<&str>) -> Answer<(StatusCode, Json<Cluster>)> {
+    if !state.db.set_hibernation(id, reason).await? {
+        return Err(Failure::Conflict("the cluster is being created or deleted".to_owned()));
+    }
+    state.changes.touch();
+    let _ = tokio::time::timeout(PATIENCE, drive_soon(state, id)).await;
+    let row = state.db.cluster_row(id).await?.ok_or(Failure::NotFound("cluster"))?;
+    let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
+    Ok((code, Json(row.cluster)))
+}
