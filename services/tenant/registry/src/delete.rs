@@ -80,10 +80,17 @@ impl Registry {
             self.barrier().await?;
             found = self.entry(resource, namespace, name);
         }
-        for () in rounds(ctx) {
+        for (round, ()) in rounds(ctx).enumerate() {
             let entry = found.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
             let old = self.opened(resource, &entry).await?;
-            check_preconditions(resource, &old, options)?;
+            let checked = check_preconditions(resource, &old, options);
+            let writes =
+                checked.is_ok() && old.get_str("metadata.deletionTimestamp").is_none() && !ctx.dry_run;
+            if !writes && round == 0 && self.is_outdated(ctx, &entry).await? {
+                found = self.entry(resource, namespace, name);
+                continue;
+            }
+            checked?;
             let attributes = Attributes {
                 operation: Operation::Delete,
                 gvr: &resource.gvr,

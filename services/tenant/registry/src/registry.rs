@@ -115,6 +115,16 @@ impl Registry {
         Ok(self.group.read_index().await.map_err(|cause| write_status(&cause))?.0)
     }
 
+    /// Before a request that writes nothing is answered from `entry`: this replica may lag, and only a write has its
+    /// precondition checked by the group. Loops run on the leader, and look again anyway.
+    pub(crate) async fn is_outdated(&self, ctx: &Context, entry: &Entry) -> Result<bool, Status> {
+        if ctx.fence.is_some() {
+            return Ok(false);
+        }
+        self.barrier().await?;
+        Ok(self.group.space().get(&entry.key).is_none_or(|now| now.modified != entry.modified))
+    }
+
     /// A PUT or an apply that would create its object needs the right to create as well: the request was
     /// authorized as the verb it is, and what that verb finds is known only here.
     pub(crate) fn may_create(

@@ -133,12 +133,19 @@ impl Registry {
             self.barrier().await?;
             found = self.entry(resource, namespace, name);
         }
-        for () in rounds(ctx) {
+        for (round, ()) in rounds(ctx).enumerate() {
             let entry = found.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
             let old = self.opened(resource, &entry).await?;
-            let new = make(&old)?;
-            let decided = self.decide_update(ctx, target, new, &old).await?;
-            let Some((new, mut ops)) = decided else { return self.served(resource, &entry).await };
+            let decided = match make(&old) {
+                Ok(new) => self.decide_update(ctx, target, new, &old).await,
+                Err(status) => Err(status),
+            };
+            let writes = matches!(decided, Ok(Some(_))) && !ctx.dry_run;
+            if !writes && round == 0 && self.is_outdated(ctx, &entry).await? {
+                found = self.entry(resource, namespace, name);
+                continue;
+            }
+            let Some((new, mut ops)) = decided? else { return self.served(resource, &entry).await };
             if ctx.dry_run {
                 return unstored(resource, &new);
             }
