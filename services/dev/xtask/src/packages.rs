@@ -31,6 +31,9 @@ const KUBECTL: Need = ("/usr/bin/kubectl", "kubernetes-client");
 /// The manager's other database. Debian 12 has version 15.
 const POSTGRES: Need = ("/usr/lib/postgresql", "postgresql");
 
+/// Gives each cell of a test a wall clock of its own.
+const FAKETIME: Need = ("/usr/share/doc/libfaketime", "libfaketime");
+
 pub fn install_for_nodes() -> Result<()> {
     install(NODE)
 }
@@ -38,7 +41,8 @@ pub fn install_for_nodes() -> Result<()> {
 pub fn install_for_tests() -> Result<()> {
     // A pod borrows curl from the machine to ask the API who it is; the console is shown in Chromium.
     install(
-        &[NODE, &[KUBECTL, ("/usr/bin/curl", "curl"), ("/usr/bin/chromium", "chromium"), POSTGRES]].concat(),
+        &[NODE, &[KUBECTL, ("/usr/bin/curl", "curl"), ("/usr/bin/chromium", "chromium"), POSTGRES, FAKETIME]]
+            .concat(),
     )
 }
 

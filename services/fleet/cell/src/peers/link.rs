@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{BEAT, FRAME_BYTES, FRAME_CALLS, MAX_FRAME_BYTES, Peers, SILENCE};
+use super::{BEAT, FRAME_BYTES, FRAME_CALLS, MAX_FRAME_BYTES, Peers, SILENCE, root_cause};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two tries to reach a cell that is away. Short: a group may wait for its second replica.
@@ -163,11 +163,7 @@ enum Never {}
 
 /// One connection from its beginning to its end; says why it ended.
 async fn session(link: &Arc<Link>, peers: &Arc<Peers>, at: SocketAddr) -> Result<Never, String> {
-    let chain = |error: &dyn std::error::Error| {
-        let causes = std::iter::successors(Some(error), |error| error.source());
-        causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-    };
-    let endpoint = Endpoint::from_shared(format!("https://{at}")).map_err(|error| chain(&error))?;
+    let endpoint = Endpoint::from_shared(format!("https://{at}")).map_err(|error| root_cause(&error))?;
     let channel = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
@@ -176,19 +172,19 @@ async fn session(link: &Arc<Link>, peers: &Arc<Peers>, at: SocketAddr) -> Result
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .tls_config(peers.tls(link.cell))
-        .map_err(|error| chain(&error))?
+        .map_err(|error| root_cause(&error))?
         .connect()
         .await
-        .map_err(|error| chain(&error))?;
+        .map_err(|error| root_cause(&error))?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let (frames, outbound) = mpsc::channel(FRAMES);
     let first = PeerFrame { hello: Some(peers.hello()), ..PeerFrame::default() };
     frames.try_send(first).map_err(|_| "no room for the first frame".to_owned())?;
     let opening = client.exchange(ReceiverStream::new(outbound));
     let opened = tokio::time::timeout(SILENCE * 2, opening).await.map_err(|_| "it does not answer")?;
-    let mut inbound = opened.map_err(|status| chain(&status))?.into_inner();
+    let mut inbound = opened.map_err(|status| root_cause(&status))?.into_inner();
     let hello = tokio::time::timeout(SILENCE * 2, inbound.message()).await;
-    let hello = hello.map_err(|_| "it says nothing")?.map_err(|status| chain(&status))?;
+    let hello = hello.map_err(|_| "it says nothing")?.map_err(|status| root_cause(&status))?;
     let hello = hello.and_then(|frame| frame.hello).ok_or("it does not introduce itself")?;
     if hello.cell_id != link.cell.to_string() {
         return Err(format!("it is cell {}", hello.cell_id));
@@ -279,7 +275,7 @@ async fn receive(link: &Link, mut inbound: Streaming<PeerFrame>, heard: &Mutex<I
                 }
             }
             Ok(None) => return "it said goodbye".to_owned(),
-            Err(status) => return format!("the connection broke: {}", status.message()),
+            Err(status) => return format!("the connection broke: {}", root_cause(&status)),
         }
     }
 }

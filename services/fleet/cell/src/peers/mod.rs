@@ -266,6 +266,15 @@ impl Transport for Peers {
     }
 }
 
+/// What went wrong with a connection. gRPC and HTTP/2 wrap it several times, and add nothing to it.
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    match (error.source(), error.downcast_ref::<tonic::Status>()) {
+        (Some(cause), _) => root_cause(cause),
+        (None, Some(status)) => status.message().to_owned(),
+        (None, None) => error.to_string(),
+    }
+}
+
 /// A UUID's bytes, as they are between cells.
 fn tenant(bytes: &[u8]) -> Option<TenantId> {
     let text = uuid::Uuid::from_slice(bytes).ok()?;

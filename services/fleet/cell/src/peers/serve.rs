@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-use super::{FRAME_BYTES, FRAME_CALLS, MAX_FRAME_BYTES, certificate_name, relay, tenant};
+use super::{FRAME_BYTES, FRAME_CALLS, MAX_FRAME_BYTES, certificate_name, relay, root_cause, tenant};
 use crate::Shared;
 
 /// Questions of one cell that are being answered; the next frames wait in the connection meanwhile.
@@ -107,7 +107,7 @@ async fn answer(
     writing.spawn(write(ready, frames.clone()));
     let slots = Arc::new(Semaphore::new(ANSWERING));
     let broke = |status: &Status| {
-        tracing::info!(cell = %from, error = status as &dyn std::error::Error, "the connection from another cell broke");
+        tracing::info!(cell = %from, reason = %root_cause(status), "the connection from another cell broke");
     };
     while let Ok(Some(frame)) = inbound.message().await.inspect_err(broke) {
         for held in frame.tunnels {

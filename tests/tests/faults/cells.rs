@@ -1,0 +1,226 @@
+//! Three cells with one cluster on all of them, and the means to harm each.
+//!
+//! `up` founds the cluster and is stopped; the cells are then started one by one, without manager or gateway. Each
+//! has a file system, a wall clock, and a group id by which the packet filter knows it. All of that is in
+//! namespaces that end with the test.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options, alone};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+
+use crate::clients::CONFIG_MAPS;
+use crate::eventually;
+
+pub const ALL: [usize; 3] = [0, 1, 2];
+const FIRST_GID: u32 = 61_000;
+
+pub struct Cells {
+    processes: [Option<Child>; 3],
+    fleet: Fleet,
+    /// The cluster's id.
+    pub cluster: String,
+}
+
+/// Runs `test`, whose full name is `name`, on cells that serve. Needs root.
+pub fn with_cells(name: &str, test: impl AsyncFnOnce(&mut Cells) -> Result<()>) -> Result<()> {
+    // The shell stays process 1: a cell takes that parent for a sign that its own has died.
+    let first = r#"ip link set lo up && "$0" --exact "$1" --nocapture; exit; "#;
+    ensure!(std::thread::current().name().is_none_or(|own| own == name || own == "main"), "no test {name}");
+    if let Some(status) = alone(name, &["--net"], first)? {
+        ensure!(status.success(), "{status}");
+        return Ok(());
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    runtime.block_on(async {
+        let mut cells = Cells::found().await?;
+        let outcome = async {
+            for cell in ALL {
+                cells.serves(cell).await?;
+            }
+            test(&mut cells).await
+        };
+        outcome.await.inspect_err(|_| eprintln!("{}", cells.fleet.logs()))
+    })
+}
+
+impl Cells {
+    async fn found() -> Result<Cells> {
+        let mut fleet = Fleet::start(Options { cells: 3, ..Options::default() })?;
+        let demo: base_ids::Slug = "demo".parse()?;
+        let cluster = fleet.client()?.cluster(&demo, &demo).await?.id.to_string();
+        fleet.stop()?;
+        let mut cells = Cells { processes: [None, None, None], fleet, cluster };
+        for cell in ALL {
+            let own_disk = r#"mv "$0" "$0.old"; mkdir "$0"; mount -t tmpfs -o size=192m disk "$0"
+                cp -a --sparse=never "$0.old/." "$0"; rm -r "$0.old""#;
+            run(Command::new("sh").args(["-ec", own_disk]).arg(cells.path(cell, "store")))?;
+            cells.set_clock(cell, 0)?;
+            cells.start(cell)?;
+        }
+        nft("add table ip faults; add chain ip faults out { type filter hook output priority 0; }")?;
+        Ok(cells)
+    }
+
+    pub fn start(&mut self, cell: usize) -> Result<()> {
+        let faketime = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+        ensure!(Path::new(&faketime).exists(), "{faketime} is missing; `cargo xtask packages` installs it");
+        let mut command = self.fleet.bare_command("cell");
+        command
+            .arg("--config")
+            .arg(self.path(cell, "config.json"))
+            .gid(FIRST_GID + cell as u32)
+            .env("ROADSTEAD_LOG", "info,openraft=error,fleet_cell::hosted=debug")
+            .env("LD_PRELOAD", faketime)
+            .env("FAKETIME_TIMESTAMP_FILE", self.path(cell, "clock"))
+            .envs([
+                ("FAKETIME_CACHE_DURATION", "1"),
+                ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+                ("FAKETIME_DISABLE_SHM", "1"),
+            ])
+            .stdout(Stdio::null())
+            .stderr(File::options().append(true).open(self.log_path(cell))?);
+        self.processes[cell] = Some(dev_testkit::start(command)?);
+        Ok(())
+    }
+
+    /// kill -9.
+    pub fn kill(&mut self, cell: usize) -> Result<()> {
+        let mut process = self.processes[cell].take().context("the cell does not run")?;
+        process.kill()?;
+        process.wait()?;
+        Ok(())
+    }
+
+    pub fn signal(&self, cell: usize, signal: Signal) -> Result<()> {
+        let process = self.processes[cell].as_ref().context("the cell does not run")?;
+        Ok(kill(Pid::from_raw(i32::try_from(process.id())?), signal)?)
+    }
+
+    /// Whether the cell has ended by itself, with an error.
+    pub fn has_failed(&mut self, cell: usize) -> Result<bool> {
+        let process = self.processes[cell].as_mut().context("the cell does not run")?;
+        Ok(process.try_wait()?.is_some_and(|status| !status.success()))
+    }
+
+    /// Applies an nftables statement to what `from` sends on the connection that it has dialled to `to`.
+    pub fn filter(&self, from: usize, to: usize, statement: &str) -> Result<()> {
+        let (gid, port) = (FIRST_GID + from as u32, self.address(to, "rpc_listen")?.port());
+        nft(&format!("add rule ip faults out meta skgid {gid} tcp dport {port} {statement}"))
+    }
+
+    pub fn mend_links(&self) -> Result<()> {
+        nft("flush chain ip faults out")
+    }
+
+    /// The cell's wall clock jumps there within a second or two.
+    pub fn set_clock(&self, cell: usize, offset_seconds: i64) -> Result<()> {
+        fs::write(self.path(cell, "clock.next"), format!("{offset_seconds:+}\n"))?;
+        Ok(fs::rename(self.path(cell, "clock.next"), self.path(cell, "clock"))?)
+    }
+
+    /// Changes the beginning of the oldest segment of the cell's log; returns the file's name.
+    pub fn edit_log(&self, cell: usize, edit: impl FnOnce(&mut [u8])) -> Result<String> {
+        let names = fs::read_dir(self.path(cell, "store/log"))?
+            .filter_map(|file| file.ok()?.file_name().into_string().ok());
+        let name = names.filter(|name| name.ends_with(".segment")).min().context("no segment")?;
+        let file = File::options().read(true).write(true).open(self.path(cell, "store/log").join(&name))?;
+        let mut bytes = vec![0; 8 << 20];
+        file.read_exact_at(&mut bytes, 0)?;
+        edit(&mut bytes);
+        file.write_all_at(&bytes, 0)?;
+        Ok(name)
+    }
+
+    /// The cluster as this cell serves it.
+    pub fn api(&self, cell: usize) -> Result<ApiClient> {
+        ApiClient::new(&Kubeconfig { address: self.address(cell, "api_listen")?, ..self.fleet.kubeconfig()? })
+    }
+
+    /// Waits until the cell answers a linearizable read.
+    pub async fn serves(&self, cell: usize) -> Result<()> {
+        let (api, path) = (self.api(cell)?, format!("{CONFIG_MAPS}?limit=1"));
+        eventually(&format!("cell {cell} serves"), async || api.get(&path).await.map(drop)).await
+    }
+
+    /// Every term in which a cell has begun to lead, and that cell, in order.
+    pub fn terms(&self) -> Vec<(u64, usize)> {
+        let mut terms = Vec::new();
+        for cell in ALL {
+            let term = |line: &str| {
+                line.split_once(": leading ")?.1.split_once("term=")?.1.trim().parse::<u64>().ok()
+            };
+            terms.extend(self.log(cell).lines().filter_map(term).map(|term| (term, cell)));
+        }
+        terms.sort_unstable();
+        terms
+    }
+
+    pub async fn leader(&self) -> Result<usize> {
+        eventually("somebody leads", async || Ok(self.terms().last().context("no term")?.1)).await
+    }
+
+    /// Waits for a line with all of `words` in the cell's log, behind its first `after` bytes.
+    pub async fn says(&self, cell: usize, after: usize, words: &[&str]) -> Result<()> {
+        eventually(&format!("cell {cell} says {words:?}"), async || {
+            let log = self.log(cell);
+            let line = log[after..].lines().find(|line| words.iter().all(|word| line.contains(word)));
+            println!("cell {cell}: {}", line.context("it has not")?);
+            Ok(())
+        })
+        .await
+    }
+
+    pub fn log(&self, cell: usize) -> String {
+        fs::read_to_string(self.log_path(cell)).unwrap_or_default()
+    }
+
+    pub fn path(&self, cell: usize, below: &str) -> PathBuf {
+        self.fleet.data().join(format!("cells/cell-{}/{below}", cell + 1))
+    }
+
+    pub fn config(&self, cell: usize) -> Result<Value> {
+        Ok(serde_json::from_slice(&fs::read(self.path(cell, "config.json"))?)?)
+    }
+
+    fn address(&self, cell: usize, which: &str) -> Result<SocketAddr> {
+        Ok(self.config(cell)?[which].as_str().context("no address")?.parse()?)
+    }
+
+    fn log_path(&self, cell: usize) -> PathBuf {
+        self.fleet.data().join(format!("logs/cell-{}.log", cell + 1))
+    }
+}
+
+impl Drop for Cells {
+    fn drop(&mut self) {
+        for cell in ALL {
+            // So that the folder can be removed; it may have ended, or never have been mounted.
+            let _ = self.kill(cell);
+            let _ = nix::mount::umount(&self.path(cell, "store"));
+        }
+    }
+}
+
+/// The two cells that are not `cell`.
+pub fn others(cell: usize) -> [usize; 2] {
+    [(cell + 1) % 3, (cell + 2) % 3]
+}
+
+fn nft(commands: &str) -> Result<()> {
+    run(Command::new("nft").arg(commands))
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    let output = command.output().with_context(|| format!("{command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}

@@ -1,0 +1,88 @@
+//! A leader is stopped in the middle of its controllers' work, and goes on half a minute later as if it still led.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::ApiClient;
+use nix::sys::signal::Signal;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::cells::{ALL, others, with_cells};
+use crate::clients::{Load, revision};
+use crate::eventually;
+
+const PAUSE: Duration = Duration::from_secs(30);
+const REPLICA_SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+/// More than it can make before it is stopped.
+const WANTED_PODS: usize = 2_000;
+
+#[test]
+fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
+    with_cells("pause::a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns", async |cells| {
+        let mut load = Load::start(cells, 0).await?;
+        let old = cells.leader().await?;
+        let api = cells.api(others(old)[0])?;
+        scale(&api, WANTED_PODS).await?;
+        eventually("it makes pods", async || api.get(PODS).await?["items"].get(0).map(drop).context("none"))
+            .await?;
+        let (logged, resume_at) = (cells.log(old).len(), Instant::now() + PAUSE);
+        cells.signal(old, Signal::SIGSTOP)?;
+
+        scale(&api, 0).await?;
+        load.progress(&others(old)).await?;
+        tokio::time::sleep_until(resume_at).await;
+        let before = eventually("its successor has deleted the pods", async || {
+            let set = api.get(&format!("{REPLICA_SETS}/web")).await?;
+            ensure!(set["status"]["replicas"] == 0 && set["status"]["observedGeneration"] == 2, "{set}");
+            let pods = api.get(PODS).await?;
+            ensure!(pods["items"] == json!([]), "some are left");
+            revision(&pods)
+        })
+        .await?;
+        let terms = cells.terms().len();
+
+        cells.signal(old, Signal::SIGCONT)?;
+        cells.says(old, logged, &["leadership lost"]).await?;
+        // Its clients have waited all this time, and what it tells them now is part of the history.
+        load.progress(&ALL).await?;
+        load.check(cells).await?;
+        let (pods, sets, leases) = tokio::try_join!(
+            events(&api, PODS, before),
+            events(&api, REPLICA_SETS, before),
+            events(&api, LEASES, before)
+        )?;
+        ensure!(pods.is_empty() && sets.is_empty(), "changed after it went on: {pods}{sets}");
+        // On a busy machine it may have won an election since, and then the Leases are its own again.
+        let elected = cells.terms()[terms..].iter().any(|(_, cell)| *cell == old);
+        let holder = format!(r#""holderIdentity":{}"#, cells.config(old)?["id"]);
+        ensure!(elected || !leases.contains(&holder), "it took a Lease back: {leases}");
+        Ok(())
+    })
+}
+
+async fn scale(api: &ApiClient, replicas: usize) -> Result<()> {
+    let labels = json!({"app": "web"});
+    let template =
+        json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "web", "image": "web"}]}});
+    let set: Value = json!({
+        "apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "web"},
+        "spec": {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template},
+    });
+    eventually("the ReplicaSet is applied", async || {
+        let request = api.request(Method::PATCH, &format!("{REPLICA_SETS}/web?fieldManager=test"));
+        let request = request.header("content-type", "application/apply-patch+yaml").body(set.to_string());
+        Ok(request.send().await?.error_for_status().map(drop)?)
+    })
+    .await
+}
+
+/// All events since `after`, so that a change is seen even if it was undone.
+async fn events(api: &ApiClient, path: &str, after: u64) -> Result<String> {
+    let request =
+        api.request(Method::GET, &format!("{path}?watch=1&timeoutSeconds=1&resourceVersion={after}"));
+    Ok(request.send().await?.error_for_status()?.text().await?)
+}

@@ -1,0 +1,100 @@
+//! What a cell must not believe is refused, the log says why, and the cluster goes on.
+//!
+//! Not here: a message in an unknown format, which takes a client that speaks as a cell (`fleet/cell`, `tests`).
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use base_net::pki::{Ca, Profile, YEAR};
+use reqwest::Method;
+use serde_json::Value;
+
+use crate::cells::{ALL, Cells, others, with_cells};
+use crate::clients::{CONFIG_MAPS, Load};
+use crate::eventually;
+
+#[test]
+fn altered_frames_foreign_certificates_and_unknown_formats_are_refused() -> Result<()> {
+    with_cells(
+        "refusals::altered_frames_foreign_certificates_and_unknown_formats_are_refused",
+        async |cells| {
+            let mut load = Load::start(cells, 0).await?;
+            let leader = cells.leader().await?;
+            let victim = others(leader)[0];
+            altered_frames(cells, leader, victim).await.context("altered frames")?;
+            load.progress(&ALL).await?;
+            foreign_certificates(cells, victim).await.context("foreign certificates")?;
+            unknown_format(cells, victim).await.context("an unknown format")?;
+            load.progress(&others(victim)).await?;
+            cells.start(victim)?;
+            load.check(cells).await.map(drop)
+        },
+    )
+}
+
+/// Two bytes are overwritten in packets that are long enough to carry an entry. Loopback checks no sums.
+async fn altered_frames(cells: &Cells, from: usize, to: usize) -> Result<()> {
+    let logged = cells.log(to).len();
+    cells.filter(from, to, "meta length 200-600 @th,800,16 set 0x5555")?;
+    cells.says(to, logged, &["the connection from another cell broke", "cannot decrypt"]).await?;
+    cells.mend_links()
+}
+
+/// Leaves the cell stopped, with its own certificate.
+async fn foreign_certificates(cells: &mut Cells, cell: usize) -> Result<()> {
+    let (own, peer) = (cells.config(cell)?, others(cell)[0]);
+    let id = own["id"].as_str().context("no id")?;
+    let foreign = Ca::generate("another fleet")?.issue(&Profile {
+        common_name: "cell".to_owned(),
+        dns_names: vec![format!("{id}.cell.roadstead")],
+        server: true,
+        client: true,
+        lifetime: YEAR,
+        ..Profile::default()
+    })?;
+    let borrowed = cells.config(others(cell)[1])?;
+    let rows: [(Value, Value, &str, &str); 2] = [
+        (foreign.cert_pem.into(), foreign.key_pem.into(), "UnknownIssuer", "no connection to another cell"),
+        (
+            borrowed["cert_pem"].clone(),
+            borrowed["key_pem"].clone(),
+            "not valid for name",
+            "the certificate is not that cell's",
+        ),
+    ];
+    for (certificate, key, peer_says, it_says) in rows {
+        cells.kill(cell)?;
+        let (mut config, logged) = (own.clone(), ALL.map(|cell| cells.log(cell).len()));
+        (config["cert_pem"], config["key_pem"]) = (certificate, key);
+        fs::write(cells.path(cell, "config.json"), config.to_string())?;
+        cells.start(cell)?;
+        cells.says(peer, logged[peer], &[id, "invalid peer certificate", peer_says]).await?;
+        cells.says(cell, logged[cell], &[it_says]).await?;
+        let api = cells.api(cell)?;
+        let (code, body) =
+            eventually("it answers", async || api.call(Method::GET, CONFIG_MAPS, None).await).await?;
+        ensure!(matches!(code, 503 | 504), "it takes part in the cluster: {code} {body}");
+    }
+    cells.kill(cell)?;
+    Ok(fs::write(cells.path(cell, "config.json"), own.to_string())?)
+}
+
+/// A log that a later version wrote is no damage: the cell does not start, and leaves it as it is.
+async fn unknown_format(cells: &mut Cells, cell: usize) -> Result<()> {
+    let (logged, mut header, mut left) = (cells.log(cell).len(), Vec::new(), 0);
+    let segment = cells.edit_log(cell, |bytes| {
+        header = bytes[..32].to_vec();
+        bytes[8] = 99;
+        let sum = crc32fast::hash(&bytes[..28]);
+        bytes[28..32].copy_from_slice(&sum.to_le_bytes());
+        left = crc32fast::hash(bytes);
+    })?;
+    cells.start(cell)?;
+    cells.says(cell, logged, &[&segment, "format 99"]).await?;
+    eventually("it ends", async || cells.has_failed(cell)?.then_some(()).context("it runs")).await?;
+    cells.edit_log(cell, |bytes| {
+        assert_eq!(crc32fast::hash(bytes), left, "it wrote to a log that it cannot read");
+        bytes[..32].copy_from_slice(&header);
+    })?;
+    Ok(())
+}

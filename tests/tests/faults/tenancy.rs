@@ -1,0 +1,107 @@
+//! A deleted cluster leaves no key, file or secret anywhere in the fleet's folder, and its neighbours as they were.
+//!
+//! Its sealed frames stay in the shared log until their segment is recycled; the scan shows that their key does not.
+//! Ids that are prefixes of one another, and one tenant's failure beside another, are in `store/raft`'s suite.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use base_ids::Slug;
+use base64::Engine;
+use dev_testkit::{ApiClient, Fleet, Kubeconfig, Options};
+use fleet_model::CreateCluster;
+use serde_json::json;
+
+use crate::{PATIENCE, eventually};
+
+const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+
+#[tokio::test]
+async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
+    let mut fleet = Fleet::start(Options { cells: 3, demo: false, ..Options::default() })?;
+    let (client, org) = (fleet.client()?, "acme".parse::<Slug>()?);
+    client.create_organization(&org).await?;
+    let mut clusters = Vec::new();
+    for name in ["shop", "shop-1", "shop-10"] {
+        let request = CreateCluster { replicas: Some(3), ..CreateCluster::named(name.parse()?) };
+        let cluster = client.create_cluster(&org, &request).await?;
+        let issued =
+            eventually("it is ready", async || Ok(client.kubeconfig(&org, &cluster.name).await?)).await?;
+        let api = ApiClient::new(&Kubeconfig::parse(&issued.kubeconfig)?)?;
+        let password = hex::encode(rand::random::<[u8; 24]>());
+        let secret = json!({"metadata": {"generateName": "db-"}, "stringData": {"password": password}});
+        eventually("a write", async || api.create(SECRETS, &secret).await).await?;
+        let held = eventually("a read", async || api.get(SECRETS).await).await?["items"].take();
+        clusters.push((cluster, api, password, held));
+    }
+    let (gone, _, password, _) = clusters.remove(1);
+    let id = gone.id.to_string();
+    eventually("it is archived", async || {
+        ensure!(!files(&fleet.data().join("archive").join(&id))?.is_empty());
+        Ok(())
+    })
+    .await?;
+    let mut traces =
+        vec![base64::engine::general_purpose::STANDARD.encode(&password).into_bytes(), password.into_bytes()];
+    let mut keys_of_others = Vec::new();
+    for path in files(fleet.data())?.into_iter().filter(|path| path.to_string_lossy().ends_with("key")) {
+        match path.to_string_lossy().contains(&id) {
+            true => traces.push(fs::read(&path)?),
+            false => keys_of_others.push((fs::read(&path)?, path)),
+        }
+    }
+    let found = scan(fleet.data(), &traces)?;
+    ensure!(
+        found.len() >= 3 && found.len() == traces.len() - 2,
+        "the scan should find just its keys: {found:?}"
+    );
+
+    let operation = client.delete_cluster(&org, &gone.name).await?;
+    client.finished(&org, operation.id, PATIENCE, |_| {}).await?;
+    fleet.kill()?;
+    let mut left = scan(fleet.data(), &traces)?;
+    left.extend(files(fleet.data())?.into_iter().filter(|path| path.to_string_lossy().contains(&id)));
+    ensure!(left.is_empty(), "left of the deleted cluster: {left:?}");
+    for (key, path) in keys_of_others {
+        ensure!(fs::read(&path)? == key, "{} has changed", path.display());
+    }
+    fleet.start_again()?;
+    for (cluster, api, _, held) in clusters {
+        let now = eventually("a read", async || api.get(SECRETS).await).await?;
+        ensure!(now["items"] == held, "{} has changed: {now}", cluster.name);
+    }
+    Ok(())
+}
+
+/// The files below `folder` that hold any of `traces`.
+fn scan(folder: &Path, traces: &[Vec<u8>]) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for path in files(folder)? {
+        let bytes = match fs::read(&path) {
+            // A fleet that runs renames what it has finished.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            bytes => bytes?,
+        };
+        // Most of a segment is room that was never written.
+        let empty = bytes.rchunks_exact(4096).take_while(|block| *block == [0; 4096]).count();
+        let written = &bytes[..bytes.len() - 4096 * empty.saturating_sub(1)];
+        if traces.iter().any(|trace| memchr::memmem::find(written, trace).is_some()) {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
+
+fn files(folder: &Path) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(files(&path)?);
+        } else if path.is_file() {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
