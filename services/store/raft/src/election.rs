@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::VoteRequest;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use store_log::Position;
 
 use crate::member::{Member, Raft, Use};
@@ -21,14 +21,13 @@ use crate::reconfigure::{matched, unavailable, until};
 use crate::transport::Standing;
 use crate::types::{Metrics, ReplicaId, Vote, log_id};
 
-/// Elections that a host runs at the same time: half a frame of calls, answered well within a vote's timeout.
-pub(crate) const ELECTIONS_AT_ONCE: usize = 128;
+/// Elections that a host runs at the same time. Few enough for a busy cell to answer within a vote's timeout; at
+/// some milliseconds a batch, thousands a second.
+pub(crate) const ELECTIONS_AT_ONCE: usize = 32;
 /// Head start of a voter before the next in order.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// How long a pre-vote keeps its place in the batch; Raft does not say when one is refused.
-const PRE_VOTE_PATIENCE: Duration = Duration::from_millis(100);
-/// The same for the vote itself: its timeout, and a sync before it.
-const VOTE_PATIENCE: Duration = Duration::from_millis(400);
+/// How long a round of votes or pre-votes may take: its timeout, and a sync before it.
+const VOTE_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a successor may take to catch up, and then to take over. Writes wait for the second.
 const TRANSFER_PATIENCE: Duration = Duration::from_millis(500);
 
@@ -39,17 +38,40 @@ impl Member {
         let (raft, tenant) = (&using.0.raft, self.tenant());
         let Some(rank) = self.rank(raft) else { return };
         let before = raft.metrics().borrow_watched().vote;
-        tokio::time::sleep(HEAD_START * rank).await;
+        // A candidate who has this replica's vote may be about to win.
+        let has_voted = !before.committed && before.leader_id.voted_for != self.replica.id;
+        tokio::time::sleep(HEAD_START * rank + VOTE_PATIENCE * u32::from(has_voted)).await;
         let Ok(_place) = self.elections.acquire().await else { return };
-        if raft.metrics().borrow_watched().vote != before {
+        if raft.metrics().borrow_watched().vote != before || !self.give_up_leader(raft).await {
             return;
         }
         tracing::debug!(%tenant, me = self.replica.id, rank, "standing for election");
-        if let Err(fatal) = raft.trigger().elect(true).await {
-            tracing::debug!(%tenant, %fatal, "cannot stand for election");
-        } else if until(raft, PRE_VOTE_PATIENCE, |now| now.vote != before).await {
+        let voters = raft.metrics().borrow_watched().membership_config.voter_ids().count();
+        self.beliefs.refusals.send_replace(0);
+        let mut refusals = self.beliefs.refusals.subscribe();
+        if raft.trigger().elect(true).await.is_err() {
+            return;
+        }
+        let stands = tokio::select! {
+            stands = until(raft, VOTE_PATIENCE, |now| now.vote != before) => stands,
+            _ = refusals.wait_for(|refusals| refusals * 2 >= voters) => false,
+        };
+        if stands {
             until(raft, VOTE_PATIENCE, |now| now.current_leader.is_some()).await;
         }
+    }
+
+    /// Ends the lease of a leader that is gone; false if it is there. Raft would refuse all votes for half a second
+    /// after its last entry, which a broken connection makes needless. No read depends on that lease.
+    pub(crate) async fn give_up_leader(&self, raft: &Raft) -> bool {
+        let view = self.view(raft);
+        let Some((term, leader)) = view.leader else { return true };
+        if leader == view.me || self.beliefs.trusts_leader(&view) {
+            return false;
+        }
+        // Of a transfer to anybody else, a follower takes just that.
+        let ended = TransferLeaderRequest::new(Vote::new_committed(term, leader), leader, None);
+        raft.handle_transfer_leader(ended).await.is_ok()
     }
 
     /// How many voters stand before this one; `None` when too few are there to elect anybody.
@@ -61,6 +83,10 @@ impl Member {
             let seat = membership.get_node(id).zip(self.transport.as_ref());
             *id == me || seat.is_some_and(|(seat, transport)| transport.standing(seat.cell) != Standing::Down)
         };
+        // Nobody would answer a learner; a voter until just now may be needed to commit its own demotion.
+        if !membership.voter_ids().any(|voter| voter == me) && !self.members().votes {
+            return None;
+        }
         let mut configs = membership.get_joint_config().iter();
         if !configs.all(|voters| voters.iter().filter(|id| is_there(id)).count() * 2 > voters.len()) {
             return None;

@@ -524,7 +524,8 @@ fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
             // Sent only to confirm that a leader leads; bounds how long an answer is waited for.
             heartbeat_interval: 250,
             heartbeat_min_interval: Some(0),
-            election_timeout_min: 300,
+            // How long a vote is waited for.
+            election_timeout_min: 450,
             // Also the time for which a follower refuses to vote against a leader it has heard.
             election_timeout_max: 500,
             backoff: "20ms 50ms 100ms ...500ms".to_owned(),

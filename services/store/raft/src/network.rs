@@ -182,7 +182,11 @@ impl RaftNetworkV2<Types> for Link {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = Request::PreVote { vote: rpc, deposed: self.beliefs.is_deposed() };
-        match self.call(request, option.hard_ttl()).await? {
+        let answer = self.call(request, option.hard_ttl()).await;
+        if !matches!(&answer, Ok(Response::Vote(response)) if response.vote_granted) {
+            self.beliefs.refusals.send_modify(|refusals| *refusals += 1);
+        }
+        match answer? {
             Response::Vote(response) => Ok(response),
             _ => Err(unexpected().into()),
         }

@@ -30,6 +30,8 @@ pub(crate) struct Beliefs {
     state: Mutex<State>,
     /// Makes replicas differ in their jitter.
     salt: u32,
+    /// Pre-votes that were not granted in this campaign; Raft does not say when one is lost.
+    pub(crate) refusals: tokio::sync::watch::Sender<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +70,7 @@ pub(crate) enum Step {
 
 impl Beliefs {
     pub(crate) fn new(salt: u32) -> Beliefs {
-        Beliefs { state: Mutex::default(), salt }
+        Beliefs { state: Mutex::default(), salt, refusals: Default::default() }
     }
 
     pub(crate) fn step(&self, view: View, now: Instant) -> Step {

@@ -327,6 +327,7 @@ impl Member {
                 if leads || (!deposed && self.beliefs.trusts_leader(&view)) {
                     return Err("the leader is there".to_owned());
                 }
+                self.give_up_leader(raft).await;
                 Response::Vote(raft.pre_vote(vote).await.map_err(|error| error.to_string())?)
             }
             Request::Snapshot { vote, number, offset, total, part } => {

@@ -238,7 +238,7 @@ async fn a_forced_new_group_shuts_the_old_members_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_groups_than_a_batch_lose_their_leader_at_once_and_spread_over_the_rest() {
-    const GROUPS: usize = 400;
+    const GROUPS: usize = 80;
     let mut cells = Cells::start(plain).await;
     let mut groups = Vec::new();
     for _ in 0..GROUPS {
