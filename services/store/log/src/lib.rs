@@ -30,5 +30,5 @@ pub use error::{Failure, LogError};
 pub use files::{File, Files, OsFiles};
 pub use frame::GroupId;
 pub use index::{GroupState, Position};
-pub use log::{Change, Log, LogConfig, Record, Stats, Urgency};
+pub use log::{Change, Log, LogConfig, Record, Shortage, Stats, Urgency};
 pub use pace::Latency;

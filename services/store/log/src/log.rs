@@ -66,6 +66,12 @@ pub enum Urgency {
     Soon,
 }
 
+/// Keeps the log from accepting writes that grow until it is dropped; see [`Log::report_shortage`].
+#[derive(Clone)]
+pub struct Shortage {
+    _counted: Arc<()>,
+}
+
 /// Counters since open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
@@ -117,6 +123,8 @@ pub(crate) struct Shared {
     pub(crate) failure: watch::Sender<Option<Arc<Failure>>>,
     pub(crate) config: LogConfig,
     pub(crate) reserve: Reserve,
+    /// Every [`Shortage`] holds a clone.
+    pub(crate) shortages: Arc<()>,
 }
 
 impl Shared {
@@ -139,6 +147,7 @@ impl Shared {
             pace,
             failure: watch::Sender::new(None),
             config,
+            shortages: Arc::default(),
             reserve: Reserve::find(files, u64::from(config.segment_bytes)),
         };
         Ok((Arc::new(shared), recovered.tail))
@@ -303,6 +312,16 @@ impl Log {
     /// deletes are fine. Turns back by itself when there is room.
     pub fn accepting(&self) -> bool {
         !self.shared.state.lock().short_of_space
+    }
+
+    /// Says that a checkpoint found no room. The log would not notice while it has segments to use again, and would
+    /// gather more than any checkpoint could then write.
+    #[must_use]
+    pub fn report_shortage(&self) -> Shortage {
+        let shortage = Shortage { _counted: self.shared.shortages.clone() };
+        self.shared.state.lock().short_of_space = true;
+        self.shared.pace.wake();
+        shortage
     }
 
     /// Whether a full disk's last segment is half used up. What other replicas accepted before they knew is taken

@@ -119,6 +119,12 @@ pub(crate) fn put_aside(files: &dyn Files, number: u32) -> io::Result<()> {
     files.sync_directory()
 }
 
+/// Removes the file that [`put_aside`] kept.
+pub(crate) fn give_back(files: &dyn Files) -> io::Result<()> {
+    files.remove(FREE)?;
+    files.sync_directory()
+}
+
 pub(crate) fn name(number: u32) -> String {
     format!("{number:010}.segment")
 }

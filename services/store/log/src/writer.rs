@@ -324,7 +324,14 @@ impl Writer {
             self.spare = Some(Spare::prepare(&*self.files, self.next_number, salt, size, recycle)?);
             reserve.refill(&allocating);
         }
-        if reserve.bytes() == 0 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if reserve.bytes() > 0 && Arc::strong_count(&self.shared.shortages) == 1 {
+            return Ok(());
+        }
+        // There is a spare, so a segment kept for the one after it is room that others need more.
+        if std::mem::take(&mut self.free) {
+            segment::give_back(&*self.files)?;
+        }
+        Err(io::ErrorKind::StorageFull.into())
     }
 
     /// Frees oldest segments while the log is much bigger than what is of use in it; on a full disk, while it is
@@ -409,8 +416,7 @@ impl Writer {
     }
 
     fn release(&mut self, number: u32) {
-        let reserve_needs_it = self.spare.is_some() && self.shared.reserve.bytes() == 0;
-        let released = if self.free || reserve_needs_it {
+        let released = if self.free {
             self.files.remove(&segment::name(number)).and_then(|()| self.files.sync_directory())
         } else {
             segment::put_aside(&*self.files, number).map(|()| self.free = true)

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use parking_lot::Mutex;
-use store_log::{GroupId, Log, Position};
+use store_log::{GroupId, Log, Position, Shortage};
 use store_mvcc::{Limits, Outcome, Rejected, Space, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -31,6 +31,10 @@ const CHECKPOINT_BYTES_AT_MOST: u64 = 12 << 20;
 /// The same in entries, however short they are: this many, or one for every four keys that there are.
 const CHECKPOINT_ENTRIES: u64 = 10_000;
 const KEYS_PER_ENTRY: u64 = 4;
+/// Fewer entries do once the first of them is so old. Each has 32 bytes in the log's index, so that 10,000 Lease
+/// renewals would nearly double what a quiet cluster costs.
+const CHECKPOINT_ENTRIES_WHEN_OLD: u64 = 1_000;
+const OLD: Duration = Duration::from_secs(300);
 /// Between two tries when the disk does not take one.
 const CHECKPOINT_RETRY: Duration = Duration::from_secs(10);
 
@@ -66,10 +70,14 @@ struct Progress {
     generation: u64,
     checkpoint: Option<Saved>,
     entries_since: u64,
+    /// When the first of those was applied.
+    first_since: Option<Instant>,
     bytes_since: u64,
     checkpointing: bool,
     /// After a failure: when to try again.
     not_before: Option<Instant>,
+    /// From a checkpoint that found no room until one does.
+    shortage: Option<Shortage>,
 }
 
 /// Outcomes kept for those who wait; a follower that is so far behind tells its clients that it cannot say.
@@ -277,6 +285,7 @@ impl Replica {
         };
         progress.applied = Some(at);
         progress.entries_since += 1;
+        progress.first_since.get_or_insert_with(Instant::now);
         if let Payload::Normal(proposal) = &entry.payload {
             progress.bytes_since += proposal.command.ops.iter().map(|op| op.weight() as u64).sum::<u64>();
         }
@@ -398,13 +407,20 @@ impl Replica {
         let mut progress = self.progress.lock();
         let usage = self.space.usage();
         let enough = (usage.bytes / 8).clamp(CHECKPOINT_BYTES, CHECKPOINT_BYTES_AT_MOST);
-        let many = CHECKPOINT_ENTRIES.max(usage.keys / KEYS_PER_ENTRY);
+        let is_old = progress.first_since.is_some_and(|at| at.elapsed() >= OLD);
+        let least = if is_old { CHECKPOINT_ENTRIES_WHEN_OLD } else { CHECKPOINT_ENTRIES };
+        let many = least.max(usage.keys / KEYS_PER_ENTRY);
         let due = (progress.bytes_since >= enough || progress.entries_since >= many) && self.log.accepting();
         if !due || progress.checkpointing || progress.not_before.is_some_and(|at| Instant::now() < at) {
             return false;
         }
         progress.checkpointing = true;
         true
+    }
+
+    /// Whether the last checkpoint found no room, so that the log refuses writes until one does.
+    pub(crate) fn waits_for_room(&self) -> bool {
+        self.progress.lock().shortage.is_some()
     }
 
     /// Bytes that the next checkpoint has to write at most, about.
@@ -469,12 +485,17 @@ impl Replica {
         let image_bytes = match saved {
             Ok(bytes) => bytes,
             Err(error) => {
+                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+                    progress.shortage = Some(self.log.report_shortage());
+                }
                 progress.not_before = Some(Instant::now() + CHECKPOINT_RETRY);
                 return Err(error);
             }
         };
         progress.not_before = None;
+        progress.shortage = None;
         progress.entries_since = progress.entries_since.saturating_sub(entries);
+        progress.first_since = None;
         progress.bytes_since = progress.bytes_since.saturating_sub(bytes);
         progress.checkpoint = Some(Saved { applied, membership, bytes: image_bytes });
         Ok(())
@@ -483,6 +504,7 @@ impl Replica {
     /// Waits for a checkpoint that is being written, and lets no other begin. Blocks.
     pub(crate) fn retire(&self) {
         *self.retired.lock() = true;
+        self.progress.lock().shortage = None;
     }
 
     /// Replaces the state by a peer's. Blocks; durable when it returns.
@@ -507,6 +529,7 @@ impl Replica {
             bytes: self.checkpoints.bytes(self.tenant),
         });
         progress.entries_since = 0;
+        progress.first_since = None;
         // It is one file, which the next checkpoint cannot build on.
         progress.bytes_since = checkpoint.image.len() as u64;
         self.reached.send_replace(checkpoint.applied.index + 1);

@@ -22,7 +22,7 @@ use crate::{WriteError, storage};
 
 const ROUND: Duration = Duration::from_secs(1);
 /// Before a group is compacted again although nothing about it has changed.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_secs(5);
 /// A leader purges nothing that it is just sending; it will by itself afterwards, and others are waiting.
 const PURGE_PATIENCE: Duration = Duration::from_secs(2);
 const PURGE_POLL: Duration = Duration::from_millis(10);
@@ -65,17 +65,19 @@ pub(super) async fn run(host: Weak<Host>) {
 async fn make_room(host: &Host, tried: &mut HashMap<TenantId, (Footprint, Instant)>) {
     let mut members = host.members();
     members.sort_by_cached_key(|member| std::cmp::Reverse(gain(footprint(&member.replica), 0)));
-    let mode = Mode::Compact { copy_bytes: u64::from(host.config.log.segment_bytes) / 4 };
+    let copy_bytes = u64::from(host.config.log.segment_bytes) / 4;
     for member in members {
         let (tenant, now) = (member.tenant(), footprint(&member.replica));
         let in_vain = tried.get(&tenant).is_some_and(|(then, at)| *then == now && at.elapsed() < RETRY);
-        if in_vain
-            || member.is_closed()
-            || host.log.accepting()
-            || gain(now, host.log.reserve_bytes()).is_none()
-        {
+        if in_vain || member.is_closed() || host.log.accepting() {
             continue;
         }
+        let mode = match gain(now, host.log.reserve_bytes()) {
+            Some(_) => Mode::Compact { copy_bytes },
+            // Without the reserve: somebody else may have made room.
+            None if member.replica.waits_for_room() => Mode::Incremental,
+            None => continue,
+        };
         tried.insert(tenant, (now, Instant::now()));
         let Some(applied) = member.replica.applied() else { continue };
         if let Err(error) = member.trim_log(applied.index, mode, PURGE_PATIENCE).await {

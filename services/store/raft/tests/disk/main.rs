@@ -125,6 +125,23 @@ async fn power_may_be_lost_at_any_step_of_a_checkpoint_or_a_rotation() {
     }
 }
 
+/// The log has room of its own for a while, and must not fill it with what no checkpoint could take.
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_wait_for_a_checkpoint_that_found_no_room() {
+    let (disk, host, group) = with_values(1).await;
+    write(&group, (0..200).map(put)).await.expect("too much for the reserve");
+    disk.fill();
+    host.checkpoint(tenant()).await.expect_err("no room");
+    write(&group, [delete(0)]).await.expect("deletes go on");
+    assert!(matches!(write(&group, [put(0)]).await, Err(WriteError::NoSpace)));
+    disk.meter.lock().capacity_bytes = None;
+    let started = Instant::now();
+    while let Err(error) = write(&group, [put(0)]).await {
+        assert!(started.elapsed() < Duration::from_secs(60), "{error}, with all the room there is");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// Twice, since the first time must leave a way out of the second; with more live data than the reserve holds.
 #[tokio::test(flavor = "multi_thread")]
 async fn deletes_make_room_on_a_disk_without_a_free_byte() {
