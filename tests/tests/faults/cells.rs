@@ -6,7 +6,6 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -127,16 +126,15 @@ impl Cells {
         Ok(fs::rename(self.path(cell, "clock.next"), self.path(cell, "clock"))?)
     }
 
-    /// Changes the beginning of the oldest segment of the cell's log; returns the file's name.
+    /// Changes the newest segment of the cell's log; returns the file's name.
     pub fn edit_log(&self, cell: usize, edit: impl FnOnce(&mut [u8])) -> Result<String> {
         let names = fs::read_dir(self.path(cell, "store/log"))?
             .filter_map(|file| file.ok()?.file_name().into_string().ok());
-        let name = names.filter(|name| name.ends_with(".segment")).min().context("no segment")?;
-        let file = File::options().read(true).write(true).open(self.path(cell, "store/log").join(&name))?;
-        let mut bytes = vec![0; 8 << 20];
-        file.read_exact_at(&mut bytes, 0)?;
+        let name = names.filter(|name| name.ends_with(".segment")).max().context("no segment")?;
+        let path = self.path(cell, "store/log").join(&name);
+        let mut bytes = fs::read(&path)?;
         edit(&mut bytes);
-        file.write_all_at(&bytes, 0)?;
+        fs::write(&path, bytes)?;
         Ok(name)
     }
 

@@ -146,7 +146,7 @@ impl Machine {
             Err(error) => {
                 assert!(
                     self.world.may_be_damaged(self.number),
-                    "cell {} cannot start: {error:?}",
+                    "violated: what was synced stays readable: cell {} cannot start: {error:?}",
                     self.number
                 );
                 tracing::info!(?error, "its disk is replaced");

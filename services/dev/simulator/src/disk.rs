@@ -62,8 +62,9 @@ struct Inode {
 }
 
 impl Disk {
-    pub fn new(lying: bool) -> Disk {
-        Disk(Arc::new(Mutex::new(Device { lying, ..Device::default() })))
+    /// From now on syncs of files that are on the disk already succeed without writing anything.
+    pub fn lie(&self) {
+        self.0.lock().lying = true;
     }
 
     pub fn directory(&self, name: &'static str) -> Arc<dyn Files> {
@@ -260,7 +261,6 @@ impl File for OpenFile {
     fn sync(&self) -> io::Result<()> {
         let (mut device, mut inode) = (self.disk.0.lock(), self.inode.lock());
         let outcome = device.call();
-        // A lying disk begins its files honestly: what it loses then looks like no damage.
         let lies = device.lying && !inode.durable.is_empty();
         if device.ended.is_none() && !lies {
             inode.write_back(|| outcome.is_ok() || random::one_in(2));

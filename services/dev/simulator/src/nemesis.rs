@@ -21,14 +21,17 @@ struct Target<'a> {
 
 type Fault = (&'static str, fn(Target<'_>));
 
+/// So many of the first [`FAULTS`] unseat a leader.
+const UNSEATING: usize = 5;
+
 const FAULTS: [Fault; 22] = [
     ("kill", |at| crash(at, Mishap::Kill)),
     ("power-loss", |at| crash(at, Mishap::PowerLoss)),
     ("blackout", |at| at.machines.iter_mut().for_each(|machine| machine.end(Mishap::PowerLoss))),
     ("pause", pause),
+    ("partition", partition),
     ("clock-jump", |at| at.machines[at.cell].clock_jump_ms += random::pick(&[300, 5_000, 3_600_000])),
     ("clock-drift", |at| at.machines[at.cell].clock_rate = random::within(2..5)),
-    ("partition", partition),
     ("cut-link", |at| at.world.network.lock().cut.extend([(at.cell, random::below(CELLS))])),
     ("reset", |at| (0..CELLS).for_each(|other| at.world.network.lock().reset(at.cell, other))),
     ("delay", |at| at.world.network.lock().delay_ms[at.cell] = random::pick(&[20, 100, 500])),
@@ -57,8 +60,8 @@ pub struct Nemesis {
 impl Nemesis {
     pub fn new() -> Nemesis {
         let mut faults: Vec<Fault> = (0..random::within(3..12)).map(|_| random::pick(&FAULTS)).collect();
-        // Runs are too short for checkpoints to fall due.
-        faults.push(("checkpoint", checkpoint));
+        // Runs are too short for checkpoints to fall due, and most faults show only beside a change of leader.
+        faults.extend([("checkpoint", checkpoint as fn(Target<'_>)), random::pick(&FAULTS[..UNSEATING])]);
         Nemesis {
             faults,
             longest_calm_ms: random::pick(&[300, 600, 1_200]),
@@ -142,8 +145,10 @@ fn damage(at: Target<'_>) -> &mut Machine {
 }
 
 fn checkpoint(at: Target<'_>) {
-    for id in at.world.clusters.iter().map(|cluster| cluster.id) {
-        at.machines[at.cell].spawn(async move |cell| cell.host.checkpoint(id).await);
+    for machine in at.machines.iter().filter(|machine| machine.number == at.cell || random::one_in(3)) {
+        for id in at.world.clusters.iter().map(|cluster| cluster.id) {
+            machine.spawn(async move |cell| cell.host.checkpoint(id).await);
+        }
     }
 }
 

@@ -91,7 +91,7 @@ async fn replica(cell: &Cell, cluster: usize, wanted: &Placement) -> Result<Grou
     };
     assert!(
         !held || !cell.is_alive() || cell.world.may_be_damaged(cell.number),
-        "cell {} has a sound disk, and lost its replica of cluster {cluster}: {why}",
+        "violated: what was synced stays readable: cell {} lost its replica of cluster {cluster}: {why}",
         cell.number
     );
     tracing::debug!(cluster, why, "joins");

@@ -16,17 +16,16 @@ use crate::world::{CELLS, WATCHERS, World, cell_number};
 use crate::{clients, random};
 
 /// Short, so that a failure's trace can be read; more seeds find more than longer ones.
-const FAULTS_MS: u64 = 12_000;
+const FAULTS_MS: std::ops::Range<u64> = 3_000..15_000;
 /// For anything to come right once nothing is wrong: several times the store's longest wait before it retries.
 const PATIENCE_MS: u64 = 60_000;
 
 /// Runs the seed that `random` was given. Returns a summary; the error is the promise that was broken.
 pub fn run(lying_disks: bool) -> Result<String> {
     let world = Rc::new(World::new());
-    let machines =
-        (0..CELLS).map(|number| Machine::new(number, Disk::new(lying_disks), world.clone())).collect();
+    let machines = (0..CELLS).map(|number| Machine::new(number, Disk::default(), world.clone())).collect();
     let mut simulation = Simulation { world, machines, watchers: BTreeMap::new() };
-    let outcome = simulation.run().map(|()| journal::summary());
+    let outcome = simulation.run(lying_disks).map(|()| journal::summary());
     simulation.machines.iter_mut().for_each(|machine| machine.end(Mishap::Kill));
     outcome
 }
@@ -39,20 +38,27 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn run(&mut self) -> Result<()> {
+    fn run(&mut self, lying_disks: bool) -> Result<()> {
         let world = self.world.clone();
         for (number, cluster) in world.clusters.iter().enumerate() {
             self.ask_every_replica(number, |_| Request::List)?;
             cluster.placement.borrow_mut().generation += 1;
             tracing::info!(cluster = number, cells = ?self.cells(number), "founded");
         }
+        if lying_disks {
+            self.machines.iter().for_each(|machine| machine.disk.lie());
+        }
         self.use_under_faults();
+        // Whatever has been living in a page cache is found out.
+        if lying_disks || random::one_in(3) {
+            self.machines.iter_mut().for_each(|machine| machine.end(Mishap::PowerLoss));
+        }
         self.machines.iter_mut().for_each(|machine| nemesis::heal(&world, machine));
         (0..world.clusters.len()).try_for_each(|cluster| self.judge(cluster))
     }
 
     fn use_under_faults(&mut self) {
-        let (mut nemesis, end_ms) = (Nemesis::new(), now_ms() + FAULTS_MS);
+        let (mut nemesis, end_ms) = (Nemesis::new(), now_ms() + random::within(FAULTS_MS));
         let mut next_request_ms = vec![0; self.world.clusters.len()];
         while now_ms() < end_ms {
             nemesis.step(&self.world, &mut self.machines);
@@ -77,7 +83,8 @@ impl Simulation {
         let world = self.world.clone();
         let (placement, history) = (&world.clusters[cluster].placement, &world.clusters[cluster].history);
         self.until(cluster, "its change of members ends", |_| placement.borrow().is_settled())?;
-        // Reads first: a write would bring a replica up to date that has been forgotten.
+        // Without a request first, then with reads: a write would bring a replica up to date that has been forgotten.
+        self.converge(cluster)?;
         self.ask_every_replica(cluster, |_| Request::List)?;
         self.ask_every_replica(cluster, |history| Request::Put {
             key: 0,
@@ -85,9 +92,23 @@ impl Simulation {
             expect: Expect::Any,
             fence: None,
         })?;
+        self.converge(cluster)?;
+        self.reconnect_watchers(cluster);
+        self.step();
+        let mut history = history.borrow_mut();
+        for cell in self.cells(cluster) {
+            let group = self.group(cluster, cell).context("a replica is gone again")?;
+            history.replicas.insert(format!("cell {cell}"), clients::state(group.space()));
+        }
+        history.committed = world.clusters[cluster].events.take().into_values().collect();
+        journal::record(&*history);
+        dev_invariants::check(&history).map_err(|violations| anyhow!("cluster {cluster}: {violations}"))
+    }
+
+    fn converge(&mut self, cluster: usize) -> Result<()> {
         let mut cells = self.cells(cluster);
         cells.sort_unstable();
-        self.until(cluster, "every replica votes, and has every write", |simulation| {
+        self.until(cluster, "one replica leads, and all vote and have every write", |simulation| {
             let seen = |cell: &usize| {
                 let group = simulation.group(cluster, *cell)?;
                 let members = group.membership();
@@ -96,18 +117,10 @@ impl Simulation {
                 (voters == cells && members.learners.is_empty() && !members.joint)
                     .then(|| group.space().revision())
             };
-            cells.iter().all(|cell| seen(cell).is_some() && seen(cell) == seen(&cells[0]))
-        })?;
-        self.reconnect_watchers(cluster);
-        self.step();
-        let mut history = history.borrow_mut();
-        for cell in cells {
-            let group = self.group(cluster, cell).context("a replica is gone again")?;
-            history.replicas.insert(format!("cell {cell}"), clients::state(group.space()));
-        }
-        history.committed = world.clusters[cluster].events.take().into_values().collect();
-        journal::record(&*history);
-        dev_invariants::check(&history).map_err(|violations| anyhow!("cluster {cluster}: {violations}"))
+            let groups = cells.iter().filter_map(|cell| simulation.group(cluster, *cell));
+            groups.filter(|group| group.leadership().borrow().is_some()).count() == 1
+                && cells.iter().all(|cell| seen(cell).is_some() && seen(cell) == seen(&cells[0]))
+        })
     }
 
     /// Asks each replica again and again until it has succeeded.

@@ -63,7 +63,7 @@ impl World {
         config.log.segment_bytes = random::pick(&[16 << 10, 64 << 10]);
         config.rest_after = random::millis(0..2_000);
         config.rest_after_writes = random::pick(&[10, 100_000]);
-        config.entries_kept = random::pick(&[0, 5, 2_000]);
+        config.entries_kept = random::pick(&[0, 0, 5, 2_000]);
         config.vault = Some(vault.clone());
         let cluster = |(number, replicas): (u64, usize)| Cluster {
             id: TenantId::from_uuid(Uuid::from_u64_pair(number << 60, random::within(0..u64::MAX))),

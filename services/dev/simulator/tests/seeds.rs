@@ -48,9 +48,8 @@ fn one_seed_gives_one_history_whether_or_not_it_is_traced() {
 
 #[test]
 fn disks_that_lie_are_found_out_and_the_failure_says_how_to_repeat_it() {
-    let mut runs = (0..SEEDS).map(|seed| (seed, simulate(&format!("--seed {seed} --lying-disks"))));
-    let (seed, (_, said)) = runs.find(|(_, (passed, _))| !passed).expect("no seed noticed");
-    assert!(said.starts_with(&format!("seed {seed} FAILED")), "{said}");
+    let (passed, said) = simulate("--seed 3 --lying-disks");
+    assert!(!passed && said.starts_with("seed 3 FAILED"), "{said}");
     let (_, arguments) = said.trim().rsplit_once(" -- ").expect("a command");
     assert_eq!(simulate(arguments), (false, said.clone()));
 }

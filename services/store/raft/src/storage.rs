@@ -271,3 +271,56 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> io::Result<T> {
     crate::blocking::spawn(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
+
+#[cfg(test)]
+mod tests {
+    use base_ids::TenantId;
+    use store_log::memory::MemoryFiles;
+    use store_log::{Log, LogConfig, Position, Record};
+    use store_mvcc::Limits;
+
+    use super::*;
+    use crate::checkpoint::Checkpoints;
+    use crate::types::Payload;
+
+    fn replica() -> Replica {
+        let log = Log::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 16 << 10 }).unwrap();
+        let checkpoints = Checkpoints::new(Arc::new(MemoryFiles::new()), None).unwrap();
+        Replica::empty(TenantId::generate(), 1, Limits::default(), log, checkpoints, None)
+    }
+
+    #[test]
+    fn a_log_is_kept_only_if_it_leads_up_to_the_checkpoint() {
+        let checkpoint = Position { term: 2, index: 2 };
+        let rows: [(&[u64], bool); 4] =
+            [(&[1, 1, 2, 2], true), (&[1, 1], false), (&[1, 3], false), (&[1, 1, 1, 1], false)];
+        for (terms, kept) in rows {
+            let replica = replica();
+            let append = |(index, &term)| {
+                Change::Append(Record { position: Position { term, index }, body: "".into() })
+            };
+            replica
+                .log
+                .submit(replica.group, (0..).zip(terms).map(append).collect(), Urgency::Now, drop)
+                .unwrap();
+            replica.seed(checkpoint, Payload::Blank).unwrap();
+            replica.save().unwrap();
+            discard_outdated_log(&replica).unwrap();
+            let state = replica.log.state(replica.group).unwrap().unwrap();
+            assert_eq!(
+                (state.last.is_some(), state.purged),
+                (kept, (!kept).then_some(checkpoint)),
+                "{terms:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn entries_after_a_snapshot_are_not_taken_for_one_another() {
+        let entry = |index| Entry { log_id: log_id(Position { term: 1, index }), payload: Payload::Blank };
+        let replica = replica();
+        replica.remember(&[10, 11].map(entry));
+        replica.remember(&[13, 14].map(entry));
+        assert_eq!(replica.recent(13, 14).unwrap()[0].log_id.index(), 13);
+    }
+}
