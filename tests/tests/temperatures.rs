@@ -32,6 +32,7 @@ fn idle_clusters_cool_down_and_miss_nothing() -> Result<()> {
             only_its_own_clients_wake_it(&fleet),
             a_person_hibernates_three_replicas(&fleet),
             a_cron_job_wakes_it(&fleet),
+            an_io_error_at_a_wake_passes(&fleet),
             no_request_fails_while_it_comes_and_goes(&fleet),
             it_dozes_with_a_node_and_notices_its_death(&fleet),
         )?;
@@ -113,6 +114,23 @@ async fn is_refused(cluster: &Cluster) -> Result<()> {
         ensure!(code == 503 && status.to_string().contains("over budget") == hears_why, "{code} {status}");
     }
     Ok(())
+}
+
+async fn an_io_error_at_a_wake_passes(fleet: &Fleet) -> Result<()> {
+    let cluster = Cluster::create(fleet, "unlucky", 1).await?;
+    cluster.write("before").await?;
+    cluster.hibernates().await?;
+    let on =
+        |cell| fleet.data().join(format!("cells/cell-{cell}/store/checkpoints/{}.checkpoint", cluster.id));
+    let checkpoint = (1..=3).map(on).find(|file| file.exists()).context("no checkpoint")?;
+    let away = fleet.data().join("away");
+    std::fs::rename(&checkpoint, &away)?;
+    std::fs::create_dir(&checkpoint)?;
+    let serves = async || Ok(cluster.api.get(&format!("{MAPS}/before")).await.is_ok());
+    ensure!(!serves().await?, "it woke without its checkpoint");
+    std::fs::remove_dir(&checkpoint)?;
+    std::fs::rename(&away, &checkpoint)?;
+    until("it serves again", serves).await
 }
 
 async fn a_cron_job_wakes_it(fleet: &Fleet) -> Result<()> {

@@ -185,6 +185,27 @@ async fn leaders_leave_a_draining_cell_and_come_back_to_it() -> Result<()> {
     eventually("spread again", async || led(spread).await).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_whose_only_cell_is_lost_is_deleted_and_its_receipt_says_what_is_left() -> Result<()> {
+    let fleet = Fleet::start(Options { cells: 2, demo: false, ..Options::default() })?;
+    let (client, cluster) = create(&fleet, 1).await?;
+    run(&fleet, "cluster view blue --org acme --at latest")?;
+    let archive = fleet.data().join(format!("archive/{}", cluster.id));
+    let cell = settled(&client, &cluster).await?[0];
+    let paused = Paused::cell(&fleet, cell)?;
+    eventually("missed", async || Ok(client.cells().await?.iter().any(|cell| !cell.reachable))).await?;
+    run(&fleet, "cluster delete blue --org acme --wait=false")?;
+    ensure!(archive.exists(), "a cell that is only away is waited for");
+    run(&fleet, &format!("cell replace cell-{cell} --timeout 90s"))?;
+    let receipts = || run(&fleet, "cluster receipts --org acme -o json");
+    fleet.explain(eventually("a receipt", async || Ok(receipts()?.contains("blue"))).await)?;
+    let said = receipts()?;
+    ensure!(said.contains("on the lost cell") && said.contains("left at the cloud provider"), "{said}");
+    ensure!(!said.contains("\"replica\"") && !archive.exists(), "{said}");
+    drop(paused);
+    eventually("nothing is left", async || Ok(!holds(&fleet, cell, &cluster)? && !archive.exists())).await
+}
+
 /// A cell that does nothing until this is dropped.
 struct Paused(Pid);
 

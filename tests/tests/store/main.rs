@@ -79,6 +79,21 @@ fn a_key_file_is_rotated_under_load_and_a_missing_key_is_named() -> Result<()> {
 }
 
 #[test]
+fn a_cell_without_clusters_learns_of_a_new_archive_key() -> Result<()> {
+    let mut fleet = Fleet::start(Options::default())?;
+    run(&fleet, "cluster delete demo --wait")?;
+    let (key, new) = (fleet.data().join("archive.key"), format!("{}\n", "5a".repeat(32)));
+    fs::write(&key, format!("{new}{}", fs::read_to_string(&key)?))?;
+    run(&fleet, "store rewrap")?;
+    fs::write(&key, new)?;
+    run(&fleet, "cluster create demo")?;
+    run(&fleet, "cluster view demo --at latest")?;
+    fleet.stop()?;
+    fleet.start_again()?;
+    run(&fleet, "cluster view demo --at latest").map(drop)
+}
+
+#[test]
 fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Result<()> {
     let mut fleet = Fleet::start(Options::default())?;
     create(&fleet, "before")?;
@@ -100,7 +115,9 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
     says(run(&fleet, "store quota demo --keys 10000 --mib 1")?, "none")?;
     create(&fleet, "after")?;
     let large = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_000_000)}});
-    fails(RUNTIME.block_on(api.create(MAPS, &large)), "its quota is 1048576")
+    fails(RUNTIME.block_on(api.create(MAPS, &large)), "its quota is 1048576")?;
+    run(&fleet, "store quota demo --keys 100")?;
+    run(&fleet, "cluster delete demo --wait --timeout 60s").map(drop)
 }
 
 #[test]

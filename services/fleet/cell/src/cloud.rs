@@ -20,8 +20,8 @@ use fleet_rpc::{
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use store_mvcc::{Command, Expect, Key, Op, Term, Value};
-use store_raft::Group;
+use store_mvcc::{Command, Expect, Key, Op, Quota, Rejected, Term, Value};
+use store_raft::{Group, WriteError};
 use tenant_client::UserInfo;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -49,6 +49,10 @@ const DESCRIBE_AGAIN: Duration = Duration::from_secs(2);
 
 /// A drain waits this long for its loop before it answers that something is left.
 const DRAIN_WAIT: Duration = Duration::from_secs(3);
+
+/// What a draining cluster gets beyond its usage when its quota refuses a write to the ledger. Little, since its
+/// controllers may take it too.
+const DRAIN_ROOM: Quota = Quota { bytes: 256 << 10, keys: 64 };
 
 /// A cloud provider, a process of its own. On a command line: `NAME=IP:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -322,15 +326,35 @@ fn encode(what: &impl Serialize) -> Result<Vec<u8>, LedgerError> {
 
 impl Books {
     async fn write(&self, ops: Vec<Op>) -> Result<(), LedgerError> {
-        let command = Command { ops, fence: Some(self.term), at_ms: self.clock.now().as_millisecond() };
-        match self.group.write(command).await {
-            Ok(_) => Ok(()),
+        match self.commit(ops).await {
+            Ok(()) => Ok(()),
             Err(error) => {
                 let causes =
                     std::iter::successors(Some(&error as &dyn std::error::Error), |one| one.source());
                 Err(LedgerError(causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")))
             }
         }
+    }
+
+    /// No quota keeps a cluster from being deleted. It is raised by a command of its own: exempting the ledger would
+    /// change what old logs replay to.
+    async fn commit(&self, ops: Vec<Op>) -> Result<(), WriteError> {
+        let (space, at_ms) = (self.group.space(), self.clock.now().as_millisecond());
+        let write = |ops| self.group.write(Command { ops, fence: Some(self.term), at_ms });
+        let draining = Key::new(COLLECTION, DRAINING);
+        let is_draining = space.get(&draining).is_some() || ops.iter().any(|op| *op.key() == draining);
+        match write(ops.clone()).await {
+            Err(WriteError::Rejected(Rejected::OverQuota { .. } | Rejected::OverKeyQuota { .. }))
+                if is_draining => {}
+            outcome => return outcome.map(drop),
+        }
+        let (usage, quota) = (space.usage(), space.quota());
+        let raised = Quota {
+            bytes: quota.bytes.max(usage.bytes + DRAIN_ROOM.bytes),
+            keys: quota.keys.max(usage.keys + DRAIN_ROOM.keys),
+        };
+        write(vec![raised.to_op()]).await?;
+        write(ops).await.map(drop)
     }
 
     fn lines(&self) -> Vec<Gone> {

@@ -1,5 +1,6 @@
 //! One cluster on this cell: opened, served, led, stopped.
 
+use std::io;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
@@ -10,6 +11,7 @@ use base_clock::SharedClock;
 use base_ids::{CellId, TenantId};
 use base_net::tasks::Tasks;
 use futures::FutureExt;
+use rustix::io::Errno;
 use store_mvcc::{Key, Term};
 use store_raft::Group;
 use tenant_apiserver::ControlPlane;
@@ -63,6 +65,7 @@ impl HostError {
     /// Whether it stays until somebody puts files back.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
+            _ if self.is_shortage() => false,
             HostError::NoData { .. } | HostError::Keys(_) | HostError::Ousted(_) => true,
             HostError::Store(store_raft::HostError::Key { .. } | store_raft::HostError::Rotation { .. }) => {
                 false
@@ -77,6 +80,17 @@ impl HostError {
             | HostError::NotOurs
             | HostError::NoFounder => false,
         }
+    }
+
+    /// Whether the process was short of descriptors or memory, which says nothing about the files.
+    pub(crate) fn is_shortage(&self) -> bool {
+        std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source())
+            .filter_map(|cause| {
+                cause.downcast_ref::<Arc<io::Error>>().map(Arc::as_ref).or(cause.downcast_ref())
+            })
+            .any(|cause| {
+                matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+            })
     }
 
     /// Whether there was no room for it on the disk.
@@ -400,6 +414,17 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
+
+    #[test]
+    fn a_shortage_is_no_damage() {
+        for (errno, is_damage) in
+            [(Errno::MFILE, false), (Errno::NOMEM, false), (Errno::IO, true), (Errno::NOENT, true)]
+        {
+            let error =
+                store_raft::HostError::Io { doing: "read", path: PathBuf::new(), source: errno.into() };
+            assert_eq!(HostError::from(error).is_damage(), is_damage, "{errno}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_loop_that_panics_begins_anew() {

@@ -126,6 +126,9 @@ pub(crate) async fn rewrap(cell: &Shared, after: Option<TenantId>) -> Result<Rew
     refreshed.flatten().map_err(|error| unavailable(error.to_string()))?;
     let tenants: Vec<TenantId> = cell.host.tenants().into_iter().filter(|id| Some(*id) > after).collect();
     let mut done = RewrapKeysResponse::default();
+    if let Err(error) = cell.archiver.refresh_keys().await {
+        done.problems.push(format!("the key of the archives: {error}"));
+    }
     for some in tenants.chunks(OPENING_AT_ONCE) {
         let rewraps: Vec<_> = some.iter().map(|id| cell.host.rewrap_key(*id)).collect();
         for (id, outcome) in some.iter().zip(futures::future::join_all(rewraps).await) {

@@ -371,7 +371,8 @@ impl Shared {
         } else if error.is_damage() {
             self.keys.awaited.write().remove(&id);
             self.damaged.write().insert(id, format!("{}; {}", error.in_full(), HostError::ADVICE));
-        } else if matches!(error, HostError::Joining(_)) {
+        } else if matches!(error, HostError::Joining(_)) || (error.is_shortage() && !self.is_hibernated(id)) {
+            // For `repair` to try again; one that hibernates is tried by its next client.
             self.damaged.write().insert(id, error.in_full());
         }
     }

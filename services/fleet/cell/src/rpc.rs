@@ -215,6 +215,9 @@ impl Cell for Orders {
             return Err(Status::failed_precondition("another replica leads this cluster"));
         };
         let _awake = hosted.keep_awake();
+        // The loop that drains would wait for a restore, which may never end.
+        let given_up = archive::give_up_restore(hosted.group(), term, self.0.clock.now()).await;
+        given_up.map_err(|error| Status::unavailable(error.to_string()))?;
         hosted.allow_loops();
         let drained = hosted.seat().drain(hosted.group(), &self.0.clock, term).await;
         drained.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
@@ -232,7 +235,7 @@ impl Cell for Orders {
         request: Request<VerifyRestorePointRequest>,
     ) -> Result<Response<ArchivedState>, Status> {
         let request = request.into_inner();
-        archive::orders::verify(&self.0, cluster_id(&request.cluster_id)?, request.point)
+        archive::orders::verify(&self.0, cluster_id(&request.cluster_id)?, request.point, request.for_fork)
             .await
             .map(Response::new)
     }

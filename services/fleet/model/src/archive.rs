@@ -46,6 +46,9 @@ pub struct RestorePoints {
     pub failing: bool,
     /// A restore is under way.
     pub restoring: bool,
+    /// A restore could not be finished and was left half done; another one mends that. Not known of a hibernated cluster.
+    #[serde(default)]
+    pub incomplete: bool,
 }
 
 /// Takes a cluster back to an earlier state. Nodes, tokens and keys stay as they are now.

@@ -203,6 +203,9 @@ pub struct Receipt {
     #[schema(value_type = String, format = "date-time")]
     pub deleted_at: Timestamp,
     pub resources: Vec<ReceiptResource>,
+    /// What may still exist because cells were lost, in words. Absent when everything is known to be gone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfirmed: Vec<String>,
     /// ES256 (RFC 7518: `r || s`, base64url) over the receipt without this field as canonical JSON
     /// (RFC 8785: sorted keys, no spaces). The key is at `/api/v1/receipt-key`.
     pub signature: String,

@@ -51,7 +51,7 @@ mod watch;
 mod wire;
 
 pub use availability::keep as keep_availability;
-pub use body::{Body, BodyError, Request, Response, erase, while_sent};
+pub use body::{Body, BodyError, Request, Response, erase, while_read, while_sent};
 pub use connection::{AcceptError, PeerCertificates, serve_connection};
 pub use header::{Header, refusal};
 pub use local::LocalClient;

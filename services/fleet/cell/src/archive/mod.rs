@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout};
 use crate::hosted::Hosted;
 use crate::{CellError, Config, STOP_PATIENCE, Shared, keys};
 
+pub(crate) use restore::give_up as give_up_restore;
 pub(crate) use view::HistoryMount;
 
 /// Between two looks at what the open clusters have written: well within what their rings hold.
@@ -88,6 +89,8 @@ pub(crate) enum RestoreError {
     Future(Point),
     #[error("what would be restored does not fit into the cluster's quota")]
     OverQuota,
+    #[error("that state is larger than the quota of a new cluster")]
+    TooLargeToFork,
     #[error("an earlier restore of the cluster is not finished")]
     Unfinished,
     #[error("the cluster is hibernated; wake it first")]
@@ -105,9 +108,12 @@ impl RestoreError {
     fn is_transient(&self) -> bool {
         match self {
             Self::Archive(error) => error.is_transient(),
-            Self::Disabled | Self::Undelete(_) | Self::Future(_) | Self::OverQuota | Self::Hibernated => {
-                false
-            }
+            Self::Disabled
+            | Self::Undelete(_)
+            | Self::Future(_)
+            | Self::OverQuota
+            | Self::TooLargeToFork
+            | Self::Hibernated => false,
             Self::Unfinished | Self::NotLeader | Self::Store(_) | Self::Interrupted => true,
         }
     }
@@ -191,11 +197,19 @@ impl Archiver {
         }
     }
 
+    /// Learns which key is the newest. A cell without clusters has to as well, for those that it gets later.
+    pub(crate) async fn refresh_keys(&self) -> Result<(), RestoreError> {
+        match self.call(&self.flushes, Archive::refresh_keys).await {
+            Err(RestoreError::Disabled) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
     /// Wraps the archive keys of `clusters` by the newest key; says which were not, and why.
     pub(crate) async fn rewrap(&self, clusters: &[TenantId]) -> Vec<String> {
         let mut problems = Vec::new();
         for &id in clusters.iter().filter(|_| self.archive.is_some()) {
-            let rewrap = move |archive: &Archive| archive.refresh_keys().and_then(|()| archive.rewrap(id));
+            let rewrap = move |archive: &Archive| archive.rewrap(id);
             let mut outcome = self.call(&self.flushes, rewrap).await;
             if matches!(outcome, Err(RestoreError::Archive(ArchiveError::Raced))) {
                 tokio::time::sleep(ROUND).await;
@@ -289,7 +303,7 @@ impl Archiver {
 /// Flushes what is due and takes up restores that an earlier leader left, for ever.
 pub(crate) async fn run(shared: Arc<Shared>) {
     if shared.archiver.archive.is_none() {
-        return;
+        return give_up_restores(&shared).await;
     }
     shared.tasks.spawn(prune(shared.clone()));
     loop {
@@ -300,6 +314,19 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             shared.tasks.spawn(tend(shared.archiver.clone(), hosted));
         }
         shared.archiver.views.expire(now);
+    }
+}
+
+/// A cell without an archive may have restores from when it had one. They fail until they are given up.
+async fn give_up_restores(shared: &Shared) {
+    loop {
+        tokio::time::sleep(FLUSH_AFTER).await;
+        let led: Vec<_> = shared.clusters.read().values().filter(|hosted| leads(hosted)).cloned().collect();
+        for hosted in led {
+            if let Err(error) = restore::resume(&shared.archiver, &hosted).await {
+                tracing::warn!(tenant = %hosted.id(), %error, "a restore cannot be finished");
+            }
+        }
     }
 }
 

@@ -29,6 +29,7 @@ pub(crate) async fn list(cell: &Shared, id: TenantId) -> Result<ListRestorePoint
     Ok(ListRestorePointsResponse {
         windows: windows.into_iter().map(window).collect(),
         failing: hosted.as_ref().is_some_and(|hosted| hosted.archiving.pace.lock().failing),
+        incomplete: hosted.as_ref().is_some_and(|hosted| restore::is_incomplete(hosted.group().space())),
         restoring: hosted.is_some_and(|hosted| hosted.archiving.gate.is_restoring(hosted.group().space())),
     })
 }
@@ -38,12 +39,19 @@ pub(crate) async fn verify(
     cell: &Arc<Shared>,
     id: TenantId,
     asked: Option<ArchivePoint>,
+    for_fork: bool,
 ) -> Result<ArchivedState, Status> {
     // One that cannot be opened has its archive and no more.
     let hosted = cell.awake(id).await.ok().flatten();
     let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
     let past = cell.archiver.read(id, hosted.as_deref(), point(asked)).await?;
-    Ok(state(past.generation, past.at))
+    let (found, now) = (state(past.generation, past.at), cell.clock.now());
+    let fits = tokio::task::spawn_blocking(move || !for_fork || restore::fits_new_cluster(&past, now));
+    if fits.await.map_err(|_| RestoreError::Interrupted)? {
+        Ok(found)
+    } else {
+        Err(RestoreError::TooLargeToFork.into())
+    }
 }
 
 pub(crate) async fn restore(

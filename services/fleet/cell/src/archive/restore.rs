@@ -3,7 +3,7 @@
 //! Nothing is written before the past has been read, authenticated and planned. A plan that fits into one command
 //! is atomic. A longer one writes down what it is doing in its first command and strikes that out in its last, so
 //! that whoever leads after a crash finishes it. Until then the controllers are stopped ([`Gate`]): they would
-//! collect what has no owner yet.
+//! collect what has no owner yet. One that cannot be finished is given up ([`GIVE_UP_AFTER`]).
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -12,10 +12,11 @@ use base_clock::Timestamp;
 use base_ids::TenantId;
 use serde::{Deserialize, Serialize};
 use store_archive::{Past, Point};
-use store_mvcc::{Command, Expect, Key, Op, Rejected, Revision, Space, Term, Value};
-use store_raft::WriteError;
+use store_mvcc::{Command, Entries, Expect, Key, Limits, Op, Rejected, Revision, Space, Term, Value};
+use store_raft::{Group, WriteError};
 use tenant_restore::{Plan, UndeleteError};
 use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
 use super::{Archiver, RestoreError};
 use crate::hosted::Hosted;
@@ -23,6 +24,8 @@ use crate::hosted::Hosted;
 /// The job that is half done, and the last one that was finished. The API has no name for this collection.
 static PENDING: LazyLock<Key> = LazyLock::new(|| Key::new("_restore", "pending"));
 static FINISHED: LazyLock<Key> = LazyLock::new(|| Key::new("_restore", "finished"));
+/// There from when a job is given up until the next restore in place.
+static INCOMPLETE: LazyLock<Key> = LazyLock::new(|| Key::new("_restore", "incomplete"));
 
 /// Bytes that one command writes and replaces, about. Its events must fit into a collection's ring, or the archive
 /// would have a gap right where somebody may want to go back to.
@@ -35,6 +38,9 @@ const JOB_BYTES: i64 = 2048;
 const PLANS: u32 = 5;
 /// Between two looks of a leader whose loops wait for a restore.
 const GATE_POLL: Duration = Duration::from_secs(1);
+/// How long the controllers wait for a job that cannot be finished: time to put a key back, raise a quota or ask for
+/// another restore before they act on half a state.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
 
 /// What is asked for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -64,8 +70,8 @@ pub(super) struct Job {
 /// Keeps a leader's loops and a restore apart.
 #[derive(Default)]
 pub(crate) struct Gate {
-    /// One restore at a time.
-    turn: Mutex<()>,
+    /// One restore at a time. Inside: the last request that failed for a reason that does not pass, and since when.
+    turn: Mutex<Option<(String, Instant)>>,
     loops: watch::Sender<Loops>,
 }
 
@@ -183,15 +189,55 @@ pub(super) async fn resume(archiver: &Archiver, hosted: &Hosted) -> Result<(), R
     if !is_pending(space) {
         return Ok(());
     }
-    let Ok(_turn) = hosted.archiving.gate.turn.try_lock() else { return Ok(()) };
+    let Ok(mut stuck) = hosted.archiving.gate.turn.try_lock() else { return Ok(()) };
     let term = lead(hosted).await?;
     let Some(job) = stored(space, &PENDING) else { return Ok(()) };
     tracing::warn!(tenant = %hosted.id(), revision = job.revision, "finishing an interrupted restore");
-    finish(archiver, hosted, term, job).await.map(drop)
+    let request = job.request.clone();
+    stuck.take_if(|(earlier, _)| *earlier != request);
+    let outcome = finish(archiver, hosted, term, job).await.map(drop);
+    if let Err(error) = &outcome
+        && !error.is_transient()
+    {
+        let (_, since) = stuck.get_or_insert((request, Instant::now()));
+        if since.elapsed() >= GIVE_UP_AFTER {
+            tracing::error!(tenant = %hosted.id(), %error, "a restore is given up half done");
+            give_up(hosted.group(), term, archiver.clock.now()).await?;
+        }
+    }
+    outcome
+}
+
+/// Leaves a half-done job as it is, if there is one, so that the leader's loops run again. The write shrinks the
+/// store, so no quota refuses it.
+pub(crate) async fn give_up(group: &Group, term: Term, now: Timestamp) -> Result<(), WriteError> {
+    if !is_pending(group.space()) {
+        return Ok(());
+    }
+    let ops = vec![delete(&PENDING), put(&INCOMPLETE, Vec::new())];
+    group.write(Command { ops, fence: Some(term), at_ms: now.as_millisecond() }).await.map(drop)
+}
+
+/// Whether a job was given up, and no restore has taken its place.
+pub(super) fn is_incomplete(space: &Space) -> bool {
+    space.get(&INCOMPLETE).is_some()
+}
+
+/// Whether a fork of `past` is within the quota that a new cluster has, its own first objects aside.
+pub(super) fn fits_new_cluster(past: &Past, now: Timestamp) -> bool {
+    let plan = tenant_restore::fork(&Entries::default(), &past.entries, now);
+    plan.growth_bytes + JOB_BYTES <= Limits::DEFAULT.quota_bytes.cast_signed()
+        && plan.growth_keys < Limits::DEFAULT.quota_keys.cast_signed()
 }
 
 async fn finish(archiver: &Archiver, hosted: &Hosted, term: Term, job: Job) -> Result<Job, RestoreError> {
-    let source = if let Kind::Fork { source } = job.kind { source } else { hosted.id() };
+    let source = if let Kind::Fork { source } = job.kind {
+        source
+    } else {
+        // Clients have gone on writing since it was interrupted, and that is about to be overwritten too.
+        archiver.flush(hosted).await?;
+        hosted.id()
+    };
     let point = Point::Exact { generation: job.generation, revision: Revision(job.revision) };
     let past = archiver.read(source, None, point).await?;
     apply(archiver, hosted, term, job, past).await
@@ -288,16 +334,10 @@ async fn write(
         }
         let is_last = rest.as_slice().is_empty();
         let (key, other): (&Key, &Key) = if is_last { (&FINISHED, &PENDING) } else { (&PENDING, &FINISHED) };
-        let body = serde_json::to_vec(&next).expect("texts and numbers are JSON").into();
-        let value = Value { body, ..Value::default() };
-        ops.push(Op::Put {
-            key: key.clone(),
-            value,
-            expect: Expect::Any,
-            expires_at_ms: None,
-            shared: false,
-        });
-        ops.push(Op::Delete { key: other.clone(), expect: Expect::Any });
+        ops.extend([put(key, serde_json::to_vec(&next).expect("texts and numbers are JSON")), delete(other)]);
+        if is_last && matches!(job.kind, Kind::Restore { .. }) {
+            ops.push(delete(&INCOMPLETE));
+        }
         hosted.group().write(Command { ops, fence: Some(term), at_ms: now.as_millisecond() }).await?;
         // This writes faster than the cell's rounds look.
         hosted.archiving.backlog.collect(hosted.group().space());
@@ -308,10 +348,40 @@ async fn write(
     }
 }
 
+fn put(key: &Key, body: Vec<u8>) -> Op {
+    let value = Value { body: body.into(), ..Value::default() };
+    Op::Put { key: key.clone(), value, expect: Expect::Any, expires_at_ms: None, shared: false }
+}
+
+fn delete(key: &Key) -> Op {
+    Op::Delete { key: key.clone(), expect: Expect::Any }
+}
+
 fn is_pending(space: &Space) -> bool {
     space.get(&PENDING).is_some()
 }
 
 fn stored(space: &Space, key: &Key) -> Option<Job> {
     serde_json::from_slice(&space.get(key)?.value.body).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use store_mvcc::Quota;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn giving_up_opens_the_gate_even_over_quota_but_only_for_the_leader() {
+        let group =
+            Group::in_memory_with(Space::from_entries(Limits::DEFAULT, Revision(1), Entries::default()));
+        let (gate, term) = (Gate::default(), group.leadership().borrow().unwrap());
+        for op in [put(&PENDING, vec![0; 100]), Quota { bytes: 1, keys: 1 }.to_op()] {
+            group.write(Command { ops: vec![op], fence: None, at_ms: 0 }).await.unwrap();
+        }
+        give_up(&group, Term(term.0 + 1), Timestamp::UNIX_EPOCH).await.unwrap_err();
+        assert!(!gate.is_open(group.space()));
+        give_up(&group, term, Timestamp::UNIX_EPOCH).await.unwrap();
+        assert!(gate.is_open(group.space()) && is_incomplete(group.space()));
+    }
 }

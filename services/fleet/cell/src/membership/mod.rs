@@ -9,7 +9,7 @@
 mod recover;
 mod rpc;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ use crate::{Assignment, HostError, OPENING_AT_ONCE, STOP_PATIENCE, Shared, hoste
 
 /// Between two tries to rebuild what is damaged.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+/// Rounds between two tries to open a replica without peers, doubled up to this: each may read all of its files.
+const LONGEST_BACKOFF_ROUNDS: u64 = 256;
 /// How long a cell that is new to a cluster asks to be admitted: the leader gets the same assignment at the same time,
 /// and admits one at a time. With catching up, less than the manager waits for an answer.
 const JOIN_PATIENCE: Duration = Duration::from_secs(3);
@@ -91,18 +93,22 @@ async fn join(cell: &Shared, assignment: &Assignment, damage: &HostError) -> Res
     }
 }
 
-/// Stops serving what was ousted, and rebuilds whatever has peers to be rebuilt from.
+/// Stops serving what was ousted, and rebuilds whatever has peers to be rebuilt from. What has none is opened again
+/// now and then, since an I/O error may pass.
 pub(crate) async fn repair(cell: Arc<Shared>) {
     let cell = &*cell;
+    let mut rounds: BTreeMap<TenantId, u64> = BTreeMap::new();
     loop {
         tokio::time::sleep(REPAIR_INTERVAL).await;
         let mut due: BTreeSet<TenantId> = cell.damaged.read().keys().copied().collect();
         due.extend(cell.host.ousted().into_iter().map(|(id, _)| id));
-        stream::iter(due).for_each_concurrent(OPENING_AT_ONCE, |id| repair_one(cell, id)).await;
+        rounds = due.iter().map(|id| (*id, rounds.get(id).map_or(1, |round| round + 1))).collect();
+        stream::iter(due).for_each_concurrent(OPENING_AT_ONCE, |id| repair_one(cell, id, rounds[&id])).await;
     }
 }
 
-async fn repair_one(cell: &Shared, id: TenantId) {
+/// `round` counts from when the damage was found.
+async fn repair_one(cell: &Shared, id: TenantId, round: u64) {
     let order = cell.order(id);
     let Ok(_order) = order.try_lock() else { return };
     let Some(assignment) = cell.assignments.get(id) else { return };
@@ -113,11 +119,14 @@ async fn repair_one(cell: &Shared, id: TenantId) {
         }
         cell.damaged.write().insert(id, why);
     }
+    let has_backed_off = round.is_power_of_two() || round.is_multiple_of(LONGEST_BACKOFF_ROUNDS);
     let outcome = match role(cell, &assignment) {
         _ if cell.cluster(id).is_some() => Ok(()),
         // An assignment that arrived after its replica was removed.
         Some(Role::Leaving) if !cell.host.has(id) => cell.remove_in_order(id).await,
-        _ if assignment.replicas.len() > 1 => cell.open(assignment).await.map(drop),
+        _ if assignment.replicas.len() > 1 || has_backed_off => {
+            cell.open(Assignment { founding: false, ..assignment }).await.map(drop)
+        }
         _ => Ok(()),
     };
     if let Err(error) = outcome {

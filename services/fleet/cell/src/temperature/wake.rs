@@ -149,7 +149,9 @@ impl Shared {
 
     /// The cluster is open and among the others, whoever opened it.
     pub(crate) fn woken(&self, id: TenantId) {
-        if self.sleepers.all.write().remove(&id).is_some() {
+        let was_hibernated = self.sleepers.all.write().remove(&id).is_some();
+        // After a wake that failed, only its header is left.
+        if was_hibernated || self.host.header_summary(id).is_some() {
             tracing::debug!(tenant = %id, "woken");
             drop(self.host.remove_header(id));
         }

@@ -279,6 +279,25 @@ impl Db {
         Ok(became > 0)
     }
 
+    /// Fails a cluster's creation and begins its `deletion`. Does nothing to one that is not being created any more.
+    pub(crate) async fn fail_creation(
+        &self,
+        deletion: &OperationRow,
+        why: &str,
+        now: Timestamp,
+    ) -> Result<(), DbError> {
+        let (id, mut tx) = (deletion.cluster_id, self.begin().await?);
+        let claim = sql("UPDATE clusters SET state = 'deleting' WHERE id = $1 AND state = 'creating'");
+        if tx.run(claim.bind(id)).await? == 0 {
+            return Ok(());
+        }
+        let fail = sql("UPDATE operations SET state = 'failed', message = $2, finished_ms = $3
+             WHERE cluster_id = $1 AND state = 'running'");
+        tx.run(fail.bind(id).bind(why).bind(now)).await?;
+        insert_operation(&mut tx, deletion).await?;
+        tx.commit().await
+    }
+
     /// Begins the deletion. Whatever else runs on the cluster ends.
     pub(crate) async fn delete_cluster(
         &self,
@@ -344,11 +363,13 @@ impl Db {
             .bind(receipt.deleted_at),
         )
         .await?;
+        let message = receipt.unconfirmed.iter().fold("deleted".to_owned(), |said, more| said + "; " + more);
         tx.run(
-            sql("UPDATE operations SET state = 'succeeded', progress = 100, message = 'deleted', finished_ms = $2
+            sql("UPDATE operations SET state = 'succeeded', progress = 100, message = $3, finished_ms = $2
                  WHERE cluster_id = $1 AND state = 'running'")
             .bind(id)
-            .bind(receipt.deleted_at),
+            .bind(receipt.deleted_at)
+            .bind(message.as_str()),
         )
         .await?;
         tx.run(sql("DELETE FROM clusters WHERE id = $1").bind(id)).await?;

@@ -43,7 +43,12 @@ pub(super) async fn points(state: Shared, at: InCluster) -> Answer<Json<RestoreP
     let window =
         |one: ArchiveWindow| Some(RestoreWindow { first: shown(one.first?), last: shown(one.last?) });
     let windows = found.windows.into_iter().filter_map(window).collect();
-    Ok(Json(RestorePoints { windows, failing: found.failing, restoring: found.restoring }))
+    Ok(Json(RestorePoints {
+        windows,
+        failing: found.failing,
+        restoring: found.restoring,
+        incomplete: found.incomplete,
+    }))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points/{point}", operation_id = "get_restore_point",
@@ -58,7 +63,7 @@ pub(super) async fn point(
     Path(path): Path<(String, String, String)>,
 ) -> Answer<Json<RestorePoint>> {
     let point = path.2.parse().map_err(|_| Failure::NotFound("point"))?;
-    Ok(Json(shown(verify(&state, &at.cluster, point).await?)))
+    Ok(Json(shown(verify(&state, &at.cluster, point, false).await?)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore", operation_id = "restore_cluster",
@@ -106,7 +111,7 @@ pub(super) async fn fork(
     // Before anything is made, so that a point that cannot be read leaves no cluster behind.
     let origin = match state.db.origin(TenantId::from_uuid(new.id)).await? {
         Some(earlier) => earlier,
-        None => Origin { source: source.id, state: verify(&state, &source, request.point).await? },
+        None => Origin { source: source.id, state: verify(&state, &source, request.point, true).await? },
     };
     let provider = Some(source.provider).filter(|name| !name.is_empty());
     let cluster =
@@ -116,11 +121,14 @@ pub(super) async fn fork(
     Ok((status, headers, Json(Fork { cluster, point: shown(origin.state) })))
 }
 
-async fn verify(state: &State, cluster: &Cluster, point: Point) -> Answer<ArchivedState> {
+async fn verify(state: &State, cluster: &Cluster, point: Point, for_fork: bool) -> Answer<ArchivedState> {
     serves(cluster)?;
     let found = archive::ask_any(state, cluster, |mut cell| async move {
-        let request =
-            VerifyRestorePointRequest { cluster_id: cluster.id.to_string(), point: Some(asked(point)) };
+        let request = VerifyRestorePointRequest {
+            cluster_id: cluster.id.to_string(),
+            point: Some(asked(point)),
+            for_fork,
+        };
         cell.verify_restore_point(request).await
     });
     Ok(found.await?)

@@ -79,7 +79,14 @@ pub(super) async fn create_from(
     // On a task of its own: whoever hangs up does not stop it.
     let driven = drive_soon(&state, id);
     let _ = tokio::time::timeout(PATIENCE, driven).await;
-    let row = state.db.cluster_row(id).await?.ok_or(Failure::NotFound("cluster"))?;
+    let row = state.db.cluster_row(id).await?;
+    if let Some(began) = began.filter(|_| origin.is_some())
+        && let Some(found) = state.db.operation(at.organization.id, began).await?
+        && found.operation.state == OperationState::Failed
+    {
+        return Err(Failure::Conflict(found.operation.message));
+    }
+    let row = row.ok_or(Failure::NotFound("cluster"))?;
     let headers = row.cluster.operation.or(began).map(named).unwrap_or_default();
     Ok((StatusCode::CREATED, headers, Json(row.cluster)))
 }

@@ -22,6 +22,8 @@ use super::archive;
 use super::plan::{self, ClusterRow, Progress, Step};
 use super::receipts;
 use crate::db::{DbError, RevocationRow};
+use crate::http::clusters::begin;
+use crate::membership::upkeep;
 use crate::{State, replicas, routing};
 
 /// The loop looks this often when nothing is under way and nobody nudged it.
@@ -116,6 +118,13 @@ pub(crate) async fn drive(state: &State, id: TenantId) -> Result<(), DriveError>
         match done {
             Ok(true) => {}
             Ok(false) => return Ok(()),
+            // A fork that can never be filled. It has served nobody, so nothing is lost with it.
+            Err(DriveError::Archive { why, transient: false })
+                if row.cluster.state == ClusterState::Creating =>
+            {
+                let deletion = begin(state, row.organization_id, OperationKind::ClusterDelete, &row.cluster);
+                state.db.fail_creation(&deletion, &why, state.now()).await?;
+            }
             Err(error) => {
                 note(state, &row, &error).await?;
                 return Err(error);
@@ -160,6 +169,11 @@ async fn drain(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
     let id = row.cluster.id;
     // Clients are turned away first, so that nobody writes to what is being removed.
     routing::publish_one(state, row.cluster.id).await?;
+    let lost = upkeep::lost(state, &state.db.cells().await?);
+    if row.cluster.cells.iter().all(|cell| lost.contains(cell)) {
+        // Its ledger is lost with them. It stays undrained, and the receipt says so.
+        return remove(state, row).await;
+    }
     let answer = replicas::ask(state, &row.cluster, |mut cell| async move {
         cell.drain_cluster(DrainClusterRequest { cluster_id: id.to_string() }).await
     })
@@ -203,10 +217,12 @@ fn resource(made: fleet_rpc::CloudResource) -> ReceiptResource {
 
 async fn remove(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
     let cluster = &row.cluster;
-    if crate::membership::upkeep::before_removal(state, cluster).await? {
+    if upkeep::before_removal(state, cluster).await? {
         return Ok(true);
     }
-    replicas::remove(state, cluster).await?;
+    if !cluster.cells.is_empty() {
+        replicas::remove(state, cluster).await?;
+    }
     let was_archived = archive::destroy(state, cluster).await?;
     let now = state.now();
     let mut resources = row.drained.clone().unwrap_or_default();
@@ -229,10 +245,20 @@ async fn remove(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
         created_at: cluster.created_at,
         deleted_at: now,
     }));
-    let receipt = state.receipts.sign(cluster, resources, now)?;
+    let receipt = state.receipts.sign(cluster, resources, unconfirmed(state, row).await?, now)?;
     state.db.finish_cluster(row, &receipt).await?;
     routing::publish_one(state, row.cluster.id).await?;
     Ok(true)
+}
+
+/// What a deletion has had to leave out, for its receipt.
+async fn unconfirmed(state: &State, row: &ClusterRow) -> Result<Vec<String>, DbError> {
+    let copies = state.db.stale_replicas(Some(row.cluster.id)).await?.into_iter();
+    let copies = copies.map(|copy| {
+        format!("the replica on the lost cell {} is deleted only if that cell returns", copy.cell)
+    });
+    let cloud = "machines and load balancers, if it had any, are left at the cloud provider";
+    Ok(copies.chain(row.drained.is_none().then(|| cloud.to_owned())).collect())
 }
 
 /// Says on the running operation why it does not get on.

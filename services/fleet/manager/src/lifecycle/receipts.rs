@@ -56,6 +56,7 @@ impl Receipts {
         &self,
         cluster: &Cluster,
         resources: Vec<ReceiptResource>,
+        unconfirmed: Vec<String>,
         deleted_at: Timestamp,
     ) -> Result<Receipt, ReceiptError> {
         let mut receipt = Receipt {
@@ -64,6 +65,7 @@ impl Receipts {
             organization: cluster.organization.clone(),
             deleted_at,
             resources,
+            unconfirmed,
             signature: String::new(),
         };
         let signature = self
@@ -143,7 +145,8 @@ mod tests {
             created_at: at("2026-12-01T00:00:00Z"),
             deleted_at: at("2026-12-01T01:00:00Z"),
         };
-        let receipt = receipts.sign(&cluster, vec![resource], at("2026-12-01T01:00:01Z")).unwrap();
+        let receipt =
+            receipts.sign(&cluster, vec![resource], Vec::new(), at("2026-12-01T01:00:01Z")).unwrap();
         let wanted = format!(
             r#"{{"cluster":"{id}","deleted_at":"2026-12-01T01:00:01Z","name":"demo","organization":"acme","resources":[{{"created_at":"2026-12-01T00:00:00Z","deleted_at":"2026-12-01T01:00:00Z","id":"i-\"1\"","kind":"machine","name":"workers-1","provider":"aws"}}]}}"#
         );

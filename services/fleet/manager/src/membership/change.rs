@@ -62,16 +62,16 @@ async fn step(state: &State, seen: &Placement) -> Result<(), DriveError> {
             tokio::time::sleep(ROUTES_SPREAD).await;
             upkeep::remove_stale(state, Some(cluster)).await?;
         }
+        // A shrink that was taken back has settled rows, though the group may have carried it out or be about to.
+        if let Err(error) = set_voters(state, &cells, seen).await {
+            return if replan(state, &cells, seen).await? { Ok(()) } else { Err(error) };
+        }
         let (mut leader, request) = prepare(state, &cells, seen).await?;
         leader.remove_learners(request).await.map_err(DriveError::Cell)?;
         state.db.change_ended(seen, state.now()).await?;
         return Ok(());
     }
-    // A cell that was to join may have been lost since.
-    let fleet = super::fleet(state, &cells);
-    let more = plan(&super::observed(state, seen, &fleet), &fleet).unwrap_or_default();
-    if more != Change::default() {
-        state.db.change_replicas(seen, &more, None).await?;
+    if replan(state, &cells, seen).await? {
         return Ok(());
     }
     for cell in &seen.replicas.joining {
@@ -82,10 +82,25 @@ async fn step(state: &State, seen: &Placement) -> Result<(), DriveError> {
         }
     }
     say(state, cluster, 60, "changing the voters, for which most replicas must answer").await?;
-    let (mut leader, request) = prepare(state, &cells, seen).await?;
-    leader.set_voters(request).await.map_err(DriveError::Cell)?;
+    set_voters(state, &cells, seen).await?;
     state.db.voters_changed(seen).await?;
     Ok(())
+}
+
+/// Adds to the change where a cell that was to vote has been lost since; says whether it did.
+async fn replan(state: &State, cells: &[CellRow], seen: &Placement) -> Result<bool, DbError> {
+    let fleet = super::fleet(state, cells);
+    let more = plan(&super::observed(state, seen, &fleet), &fleet).unwrap_or_default();
+    if more == Change::default() {
+        return Ok(false);
+    }
+    state.db.change_replicas(seen, &more, None).await.map(|_| true)
+}
+
+/// Makes those that stay the voters, and outdates every earlier request.
+async fn set_voters(state: &State, cells: &[CellRow], seen: &Placement) -> Result<(), DriveError> {
+    let (mut leader, request) = prepare(state, cells, seen).await?;
+    leader.set_voters(request).await.map(drop).map_err(DriveError::Cell)
 }
 
 /// Finds the leader, and words a request that holds only for the membership that it has now.

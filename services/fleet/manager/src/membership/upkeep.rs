@@ -7,7 +7,9 @@ use std::time::Duration;
 use base_ids::{CellId, TenantId};
 use fleet_model::Cluster;
 use fleet_model::membership::{CellState, Replicas, Transfer, balance};
-use fleet_rpc::{ListRecoveredRequest, RemoveReplicaRequest, TransferLeadershipRequest};
+use fleet_rpc::{
+    DestroyArchiveRequest, ListRecoveredRequest, RemoveReplicaRequest, TransferLeadershipRequest,
+};
 use futures::stream::{self, StreamExt};
 
 use super::change::client;
@@ -77,22 +79,32 @@ async fn remove_one(state: &State, cells: &[CellRow], stale: StaleReplica) -> Re
     let request =
         RemoveReplicaRequest { cluster_id: stale.cluster.to_string(), generation: stale.generation };
     client(state, cells, stale.cell)?.remove_replica(request).await.map_err(DriveError::Cell)?;
+    // A copy that outlived its cluster's deletion may have begun a new archive when its cell returned.
+    if state.db.cluster_row(stale.cluster).await?.is_none() {
+        let cell = cells.iter().find(|cell| cell.id == stale.cell).ok_or(DriveError::NoCell)?;
+        let request = DestroyArchiveRequest { cluster_id: stale.cluster.to_string() };
+        state.cells.client(cell)?.destroy_archive(request).await.map_err(DriveError::Cell)?;
+    }
     Ok(state.db.forget_stale(stale).await?)
 }
 
+/// The cells that an operator has called lost, and that do not answer.
+pub(crate) fn lost(state: &State, cells: &[CellRow]) -> Vec<CellId> {
+    let is_lost = |cell: &&CellRow| cell.state == CellState::Lost && !state.observed.is_reachable(cell.id);
+    cells.iter().filter(is_lost).map(|cell| cell.id).collect()
+}
+
 /// Before a deletion's receipt: stale copies go too, and replicas on lost cells are written off, so that the receipt
-/// does not name them. True when the cluster's cells are fewer for that.
+/// does not call them deleted. True when the cluster's cells are fewer for that.
 pub(crate) async fn before_removal(state: &State, cluster: &Cluster) -> Result<bool, DriveError> {
     let cells = state.db.cells().await?;
-    let lost =
-        cells.iter().filter(|cell| cell.state == CellState::Lost && !state.observed.is_reachable(cell.id));
-    let lost: Vec<CellId> = lost.map(|cell| cell.id).collect();
+    let lost = lost(state, &cells);
     for stale in state.db.stale_replicas(Some(cluster.id)).await? {
         if !lost.contains(&stale.cell) {
             remove_one(state, &cells, stale).await?;
         }
     }
-    let gone = cluster.cells.iter().find(|cell| lost.contains(cell) && cluster.cells.len() > 1);
+    let gone = cluster.cells.iter().find(|cell| lost.contains(cell));
     if let Some(cell) = gone {
         state.db.write_off(cluster.id, *cell).await?;
     }

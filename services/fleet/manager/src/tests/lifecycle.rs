@@ -1,10 +1,11 @@
 //! Clusters, pools and operations as rows: nobody answers for the cell, so what is accepted stays under way.
 
 use base_ids::TenantId;
-use fleet_model::{Machine, MachineState, OperationKind, OperationState};
+use fleet_model::{Cluster, ClusterState, Machine, MachineState, OperationKind, OperationState};
 use serde_json::{Value, json};
 
 use super::{Harness, Who};
+use crate::http::clusters::begin;
 use crate::lifecycle::plan::Progress;
 
 const POOLS: &str = "/api/v1/organizations/red/clusters/demo/nodepools";
@@ -135,7 +136,7 @@ pub(super) async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness:
     let row = state.db.cluster_row(id).await.unwrap().unwrap();
     assert_eq!(row.drained, Some(Vec::new()));
     let now = state.clock.now();
-    let receipt = state.receipts.sign(&row.cluster, Vec::new(), now).unwrap();
+    let receipt = state.receipts.sign(&row.cluster, Vec::new(), Vec::new(), now).unwrap();
     state.db.finish_cluster(&row, &receipt).await.unwrap();
     state.db.finish_cluster(&row, &receipt).await.unwrap();
     send(harness, &ann, "GET", &path, Value::Null).await.is(404);
@@ -156,4 +157,21 @@ pub(super) async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness:
     assert!(!before.unwrap().is_empty());
     state.db.forget_operations(base_clock::Timestamp::MAX).await.unwrap();
     assert!(state.db.operations(row.organization_id, None, None, "", 10).await.unwrap().is_empty());
+}
+
+pub(super) async fn a_creation_that_fails_says_why_and_deletes_nothing_that_was_ready(harness: &Harness) {
+    let (state, (_, id)) = (&harness.manager.state, cluster(harness).await);
+    let row = state.db.cluster_row(id).await.unwrap().unwrap();
+    let (organization, ready) = (row.organization_id, row.cluster);
+    let (id, name) = (TenantId::generate(), "fork".parse().unwrap());
+    let fork = Cluster { id, name, state: ClusterState::Creating, ..ready.clone() };
+    let creation = begin(state, organization, OperationKind::ClusterCreate, &fork);
+    state.db.insert_cluster(organization, &fork, &creation, None).await.unwrap();
+    for (cluster, wanted) in [(&ready, ClusterState::Ready), (&fork, ClusterState::Deleting)] {
+        let deletion = begin(state, organization, OperationKind::ClusterDelete, cluster);
+        state.db.fail_creation(&deletion, "too large", harness.now()).await.unwrap();
+        assert_eq!(state.db.cluster_row(cluster.id).await.unwrap().unwrap().cluster.state, wanted);
+    }
+    let ended = state.db.operation(organization, creation.operation.id).await.unwrap().unwrap().operation;
+    assert_eq!((ended.state, ended.message.as_str()), (OperationState::Failed, "too large"));
 }

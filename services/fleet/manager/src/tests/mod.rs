@@ -8,6 +8,7 @@ mod bodies;
 mod idempotency;
 mod identity;
 mod lifecycle;
+mod membership;
 mod openapi;
 mod races;
 mod revocations;
@@ -85,6 +86,8 @@ suite!(
     revocations::revocations_are_bounded,
     lifecycle::pools_follow_what_is_asked_and_reported,
     lifecycle::a_cluster_is_changed_in_place_and_ends_in_a_receipt,
+    lifecycle::a_creation_that_fails_says_why_and_deletes_nothing_that_was_ready,
+    membership::one_change_at_a_time_until_it_ends_or_is_taken_back,
 );
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -48,6 +48,9 @@ pub(super) async fn history(fleet: &Fleet, command: History) -> Result<()> {
             if points.failing {
                 note("new changes cannot be archived at the moment; the log of the cluster's cell says why");
             }
+            if points.incomplete {
+                note("incomplete: a restore could not be finished and is half done; restore again");
+            }
             if points.restoring {
                 note("restoring: a restore is under way");
             }

@@ -74,7 +74,10 @@ const RECEIPTS: Columns<fleet_model::Receipt> = Columns {
             receipt.cluster.to_string(),
             receipt.name.to_string(),
             receipt.deleted_at.to_string(),
-            receipt.resources.len().to_string(),
+            match receipt.unconfirmed.len() {
+                0 => receipt.resources.len().to_string(),
+                unconfirmed => format!("{}, and {unconfirmed} unconfirmed", receipt.resources.len()),
+            },
         ]
     },
 };
