@@ -36,8 +36,13 @@ impl Cells {
 
     /// A client of this cell; nothing is sent before its first call.
     pub(crate) fn client(&self, cell: &CellRow) -> Result<CellClient<Channel>, tonic::transport::Error> {
+        self.channel(cell).map(CellClient::new)
+    }
+
+    /// The connection itself, for the cell's other services.
+    pub(crate) fn channel(&self, cell: &CellRow) -> Result<Channel, tonic::transport::Error> {
         if let Some(channel) = self.channels.lock().get(&cell.id) {
-            return Ok(CellClient::new(channel.clone()));
+            return Ok(channel.clone());
         }
         let channel = Endpoint::from_shared(format!("https://{}", cell.rpc_address))?
             .connect_timeout(CONNECT_TIMEOUT)
@@ -45,7 +50,7 @@ impl Cells {
             .tls_config(self.tls.clone())?
             .connect_lazy();
         self.channels.lock().insert(cell.id, channel.clone());
-        Ok(CellClient::new(channel))
+        Ok(channel)
     }
 
     /// The cell has another address now.

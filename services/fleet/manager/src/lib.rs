@@ -12,12 +12,14 @@ mod cells;
 mod db;
 mod http;
 mod lifecycle;
+mod membership;
 mod observe;
 mod problem;
 mod proxy;
 mod replicas;
 mod returned;
 mod routing;
+mod temperatures;
 #[cfg(test)]
 mod tests;
 
@@ -91,6 +93,7 @@ pub(crate) struct State {
     pub(crate) cells: cells::Cells,
     pub(crate) routes: routing::Publisher,
     pub(crate) observed: observe::Observed,
+    pub(crate) temperatures: temperatures::Temperatures,
     pub(crate) clock: SharedClock,
     pub(crate) metrics: http::Metrics,
     pub(crate) passwords: auth::password::Hasher,
@@ -100,6 +103,7 @@ pub(crate) struct State {
     /// Wakes event streams.
     pub(crate) changes: lifecycle::changes::Changes,
     pub(crate) turns: lifecycle::driver::Turns,
+    pub(crate) memberships: membership::Memberships,
     pub(crate) providers: lifecycle::reports::Providers,
     pub(crate) receipts: lifecycle::receipts::Receipts,
     pub(crate) links: proxy::Links,
@@ -134,6 +138,7 @@ impl Manager {
             cells,
             routes: routing::Publisher::default(),
             observed: observe::Observed::default(),
+            temperatures: temperatures::Temperatures::default(),
             clock,
             metrics: http::Metrics::default(),
             passwords: auth::password::Hasher::new()?,
@@ -141,6 +146,7 @@ impl Manager {
             nudge: tokio::sync::Notify::new(),
             changes: lifecycle::changes::Changes::default(),
             turns: lifecycle::driver::Turns::default(),
+            memberships: membership::Memberships::default(),
             providers: lifecycle::reports::Providers::default(),
             receipts,
             links: proxy::Links::default(),
@@ -155,6 +161,8 @@ impl Manager {
         let rest_address = http::serve(state.clone(), tasks).await?;
         tasks.spawn(lifecycle::driver::run(state.clone()));
         tasks.spawn(lifecycle::reports::run(state.clone()));
+        tasks.spawn(membership::run(state.clone()));
+        tasks.spawn(membership::upkeep::run(state.clone()));
         tasks.spawn(observe::run(state.clone()));
         tasks.spawn(forget_ended(state.clone()));
         let (closing, stop) = (state.clone(), tasks.stopping());
@@ -182,6 +190,7 @@ impl Manager {
             }
         })?;
         self.state.cells.moved(id);
+        membership::upkeep::note_recoveries(&self.state, &self.state.db.cells().await?, id).await?;
         routing::publish(&self.state).await?;
         let unserved = returned::take_stock(&self.state, id, name).await?;
         self.state.nudge.notify_one();

@@ -13,6 +13,10 @@ pub enum OperationKind {
     ClusterCreate,
     #[serde(rename = "cluster.delete")]
     ClusterDelete,
+    #[serde(rename = "cluster.resize")]
+    ClusterResize,
+    #[serde(rename = "cluster.move")]
+    ClusterMove,
     #[serde(rename = "nodepool.create")]
     NodePoolCreate,
     #[serde(rename = "nodepool.resize")]
@@ -22,9 +26,11 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    const ALL: [OperationKind; 5] = [
+    const ALL: [OperationKind; 7] = [
         OperationKind::ClusterCreate,
         OperationKind::ClusterDelete,
+        OperationKind::ClusterResize,
+        OperationKind::ClusterMove,
         OperationKind::NodePoolCreate,
         OperationKind::NodePoolResize,
         OperationKind::NodePoolDelete,
@@ -33,6 +39,8 @@ impl OperationKind {
         match self {
             OperationKind::ClusterCreate => "cluster.create",
             OperationKind::ClusterDelete => "cluster.delete",
+            OperationKind::ClusterResize => "cluster.resize",
+            OperationKind::ClusterMove => "cluster.move",
             OperationKind::NodePoolCreate => "nodepool.create",
             OperationKind::NodePoolResize => "nodepool.resize",
             OperationKind::NodePoolDelete => "nodepool.delete",

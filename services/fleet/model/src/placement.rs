@@ -3,7 +3,7 @@
 //! [`place`] takes the fleet as last observed; it reads no clock and does no I/O, so a placement can be
 //! replayed from a bug report.
 //!
-//! Not here: moving a cluster that already runs.
+//! Not here: moving a cluster that already runs (`membership`).
 
 use base_ids::CellId;
 
@@ -27,7 +27,7 @@ pub enum PlacementError {
     TooFewCells { replicas: u8, cells: usize },
     /// It may be different in a moment.
     #[error(
-        "{replicas} of the {cells} cells would have to take a replica: {unreachable} are unreachable, {full} full"
+        "{replicas} of the {cells} cells would have to take a replica: {unreachable} are unreachable, {full} full or draining"
     )]
     NoRoom { replicas: u8, cells: usize, unreachable: usize, full: usize },
 }
@@ -101,7 +101,7 @@ mod tests {
             ),
             (
                 PlacementError::NoRoom { replicas: 3, cells: 3, unreachable: 1, full: 0 },
-                "3 of the 3 cells would have to take a replica: 1 are unreachable, 0 full",
+                "3 of the 3 cells would have to take a replica: 1 are unreachable, 0 full or draining",
             ),
         ] {
             assert_eq!(error.to_string(), words);

@@ -196,7 +196,7 @@ pub async fn node(command: Node) -> Result<()> {
     Ok(node_agent::run(config, stop, ready).await?)
 }
 
-fn read_config<T: DeserializeOwned>(path: &Path) -> Result<T> {
+pub fn read_config<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     serde_json::from_slice(&bytes).with_context(|| format!("{} is not a configuration", path.display()))
 }

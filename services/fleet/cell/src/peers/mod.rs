@@ -295,6 +295,7 @@ mod tests {
             providers: Vec::new(),
             egress: Default::default(),
             provider_key: None,
+            archive: None,
             kms_plugin: None,
             temperatures: Default::default(),
             ca_pem: String::new(),

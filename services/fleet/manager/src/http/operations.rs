@@ -111,6 +111,7 @@ async fn take_back(state: &Arc<State>, at: &InCluster, found: &OperationRow, wha
     };
     match what {
         Cancel::Refuse(_) => {}
+        Cancel::KeepReplicas => super::membership::reverse(state, at, found).await?,
         Cancel::DeleteCluster => drop(delete_cluster(state, at.organization.id, &at.cluster).await?),
         Cancel::DeletePool => {
             let pool = pool().await?;

@@ -175,6 +175,8 @@ pub(crate) enum Cancel {
     DeletePool,
     /// Go back to the size before.
     ResizeBack,
+    /// Keep the replicas that it had.
+    KeepReplicas,
     /// It can't be; why.
     Refuse(&'static str),
 }
@@ -187,6 +189,7 @@ pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> Cancel {
         OperationKind::ClusterCreate => Cancel::DeleteCluster,
         OperationKind::NodePoolCreate => Cancel::DeletePool,
         OperationKind::NodePoolResize => Cancel::ResizeBack,
+        OperationKind::ClusterResize | OperationKind::ClusterMove => Cancel::KeepReplicas,
         OperationKind::ClusterDelete | OperationKind::NodePoolDelete => {
             Cancel::Refuse("a deletion cannot be taken back")
         }
@@ -210,6 +213,8 @@ mod tests {
                 cells: Vec::new(),
                 provider: String::new(),
                 labels: Default::default(),
+                temperature: fleet_model::Temperature::Active,
+                hibernation: None,
                 server_name: fleet_model::server_name(&id),
                 created_at: "2026-12-01T00:00:00Z".parse().unwrap(),
                 operation: None,
