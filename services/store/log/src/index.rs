@@ -198,6 +198,7 @@ impl Index {
 
     pub(crate) fn remove(&mut self, id: GroupId) {
         let Some(group) = self.groups.remove(&id) else { return };
+        self.groups.shrink_to(self.groups.len() * 2);
         self.forget_all(group.entries.iter().copied());
         self.forget_all(group.notes.values().map(|note| note.slot));
         self.forget_all(group.purged.map(|(_, slot)| slot));
