@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::body::{Request, Response, erase};
+use crate::cork::Corked;
 use crate::pipeline;
 use crate::plane::ControlPlane;
 
@@ -113,13 +114,18 @@ pub async fn serve_connection<S, F>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
+    let stream = Corked::new(stream);
+    let cork = stream.clone();
     let service = service_fn(move |request: hyper::Request<Incoming>| {
+        if request.version() == http::Version::HTTP_2 {
+            cork.enable();
+        }
         // Boxed, or a watch's stream would keep the room for it as long as it lasts.
         answer(request.map(|body| erase(Drained::new(body)))).map(Ok::<_, Infallible>).boxed()
     });
     let http = http(lane);
-    let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
-    let ended = lane.in_turn(async {
+    let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
+    let ended = lane.in_turn(stream.drive(async {
         tokio::select! {
             ended = connection.as_mut() => ended,
             () = stopping.cancelled() => {
@@ -127,8 +133,8 @@ pub async fn serve_connection<S, F>(
                 tokio::time::timeout(GRACE, connection.as_mut()).await.unwrap_or(Ok(()))
             }
         }
-    });
-    let ended = ended.await;
+    }));
+    let ended = ended.await.unwrap_or_else(|cause| Err(cause.into()));
     if let Err(cause) = ended {
         // Clients drop connections all the time; this is for whoever looks into one of them.
         tracing::debug!(%tenant, error = %cause, "connection ended");

@@ -17,6 +17,7 @@ mod body;
 mod components;
 mod connect;
 mod connection;
+mod cork;
 mod discovery;
 mod encode;
 mod flow;
