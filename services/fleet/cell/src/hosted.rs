@@ -27,6 +27,7 @@ use crate::archive::{Archiving, HistoryMount};
 use crate::assignments::{Assignment, AssignmentError, Revoked};
 use crate::cloud::Seat;
 use crate::signer::ClusterSigner;
+use crate::stagger::Stagger;
 use crate::temperature::doze::{self, Dozing};
 use crate::temperature::{Activity, Front, InUse, Temperatures};
 use crate::tunnels::{Dialer, TunnelMount, announce};
@@ -56,16 +57,19 @@ pub enum HostError {
     Ousted(String),
     #[error("the replica is to be made from its peers: {0}")]
     Joining(String),
+    /// There is no readable copy here, and no peer has admitted a new one.
+    #[error("the replica is to be made from its peers: {0}")]
+    NotAdmitted(String),
 }
 
 impl HostError {
     /// What to do about damage.
-    pub(crate) const ADVICE: &'static str = "if the cluster was in use and has no other replica, stop the fleet and put the cell's folder back from a backup";
+    pub(crate) const ADVICE: &'static str = "if the cluster was in use and has no other replica, fork it from its archive, or stop the fleet and put the cell's folder back from a backup";
 
     /// Whether it stays until somebody puts files back.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
-            _ if self.is_shortage() => false,
+            _ if self.is_shortage() || self.is_full() => false,
             HostError::NoData { .. } | HostError::Keys(_) | HostError::Ousted(_) => true,
             HostError::Store(store_raft::HostError::Key { .. } | store_raft::HostError::Rotation { .. }) => {
                 false
@@ -77,6 +81,7 @@ impl HostError {
             | HostError::Plane(_)
             | HostError::Bootstrap(_)
             | HostError::Joining(_)
+            | HostError::NotAdmitted(_)
             | HostError::NotOurs
             | HostError::NoFounder => false,
         }
@@ -84,25 +89,32 @@ impl HostError {
 
     /// Whether the process was short of descriptors or memory, which says nothing about the files.
     pub(crate) fn is_shortage(&self) -> bool {
-        std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source())
-            .filter_map(|cause| {
-                cause.downcast_ref::<Arc<io::Error>>().map(Arc::as_ref).or(cause.downcast_ref())
-            })
-            .any(|cause| {
-                matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
-            })
+        self.io_causes().any(|cause| {
+            matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+        })
     }
 
     /// Whether there was no room for it on the disk.
     pub(crate) fn is_full(&self) -> bool {
-        let HostError::Store(store_raft::HostError::Bootstrap { source, .. }) = self else { return false };
-        matches!(source, store_raft::WriteError::NoSpace)
+        self.causes().any(|cause| matches!(cause.downcast_ref(), Some(store_raft::WriteError::NoSpace)))
+            || self.io_causes().any(|cause| {
+                matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+            })
     }
 
     /// The whole chain, down to the bottom.
     pub(crate) fn in_full(&self) -> String {
-        let causes = std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source());
-        causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+        self.causes().map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    }
+
+    fn causes(&self) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+        std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source())
+    }
+
+    fn io_causes(&self) -> impl Iterator<Item = &io::Error> {
+        self.causes().filter_map(|cause| {
+            cause.downcast_ref::<Arc<io::Error>>().map(Arc::as_ref).or(cause.downcast_ref())
+        })
     }
 }
 
@@ -193,7 +205,12 @@ impl Hosted {
             hosted.allow_loops();
         }
         let _ = late_hosted.set(Arc::downgrade(&hosted));
-        hosted.tasks.spawn(lead(hosted.clone(), cell.id.to_string(), cell.clock.clone()));
+        hosted.tasks.spawn(lead(
+            hosted.clone(),
+            cell.id.to_string(),
+            cell.clock.clone(),
+            cell.stagger.clone(),
+        ));
         Ok(hosted)
     }
 
@@ -316,7 +333,7 @@ async fn keys(group: &Group) -> Result<ClusterPki, HostError> {
 }
 
 /// Runs controllers and scheduler while this replica leads, under the term it leads in.
-async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock) {
+async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock, stagger: Arc<Stagger>) {
     hosted.hold.cancelled().await;
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, Tasks)> = None;
@@ -334,6 +351,12 @@ async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock) {
                 loops.stop(Duration::from_secs(5)).await;
             }
             if let Some(term) = term {
+                if hosted.group.cells().len() > 1 {
+                    stagger.turn().await;
+                }
+                if *leadership.borrow() != leads || !hosted.archiving.gate.is_open(hosted.group.space()) {
+                    continue;
+                }
                 tracing::debug!(tenant = %hosted.id(), term = term.0, "leading");
                 running = Some(start_loops(&hosted, &holder, &clock, term));
             }
@@ -417,12 +440,17 @@ mod tests {
 
     #[test]
     fn a_shortage_is_no_damage() {
-        for (errno, is_damage) in
-            [(Errno::MFILE, false), (Errno::NOMEM, false), (Errno::IO, true), (Errno::NOENT, true)]
-        {
+        for (errno, is_damage) in [
+            (Errno::MFILE, false),
+            (Errno::NOMEM, false),
+            (Errno::NOSPC, false),
+            (Errno::IO, true),
+            (Errno::NOENT, true),
+        ] {
             let error =
                 store_raft::HostError::Io { doing: "read", path: PathBuf::new(), source: errno.into() };
-            assert_eq!(HostError::from(error).is_damage(), is_damage, "{errno}");
+            let error = HostError::from(error);
+            assert_eq!((error.is_damage(), error.is_full()), (is_damage, errno == Errno::NOSPC), "{errno}");
         }
     }
 

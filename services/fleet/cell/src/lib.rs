@@ -21,6 +21,7 @@ mod peers;
 mod quota;
 mod rpc;
 mod signer;
+mod stagger;
 mod temperature;
 mod tunnels;
 
@@ -42,6 +43,7 @@ use store_raft::{Host, HostConfig};
 use tenant_outbound::{Egress, NetworkError};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
+use tonic::Status;
 
 pub use archive::ArchiveConfig;
 pub use assignments::{Assignment, AssignmentError, Replica, Role};
@@ -56,9 +58,13 @@ use assignments::Assignments;
 use cloud::Clouds;
 use hosted::Hosted;
 use peers::Peers;
+use stagger::Stagger;
 
 /// Clusters opened at the same time at start: enough to keep both cores and the disk busy.
 const OPENING_AT_ONCE: usize = 8;
+
+/// Clusters stopped at the same time. Many, since a leader waits up to a second for a successor that stops as well.
+const STOPPING_AT_ONCE: usize = 128;
 
 /// How often entries whose time is up (Events, after an hour) are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -146,13 +152,15 @@ pub(crate) struct Shared {
     pub(crate) assignments: Assignments,
     pub(crate) clouds: Arc<Clouds>,
     pub(crate) egress: Arc<Egress>,
+    pub(crate) stagger: Arc<Stagger>,
     pub(crate) keys: keys::Keys,
     pub(crate) temperatures: Temperatures,
     pub(crate) sleepers: temperature::Sleepers,
     /// Those that are open.
     pub(crate) clusters: RwLock<HashMap<TenantId, Arc<Hosted>>>,
     /// Why what it should serve it does not; in memory, found out anew at every start.
-    pub(crate) damaged: RwLock<HashMap<TenantId, String>>,
+    /// As the manager is told: `DataLoss` only where there is no readable copy.
+    pub(crate) damaged: RwLock<HashMap<TenantId, Status>>,
     /// One order per cluster at a time. Entries that nobody holds go with [`Shared::tidy`].
     orders: parking_lot::Mutex<HashMap<TenantId, Arc<Mutex<()>>>>,
     pub(crate) tasks: Tasks,
@@ -184,6 +192,7 @@ impl Cell {
             assignments,
             clouds: clouds.clone(),
             egress: Egress::new(&config.egress)?,
+            stagger: Arc::default(),
             temperatures: config.temperatures,
             sleepers: temperature::Sleepers::new(),
             clusters: RwLock::default(),
@@ -246,7 +255,7 @@ impl Cell {
         let flushes = clusters.iter().map(|hosted| self.shared.archiver.flush_before_closing(hosted));
         futures::future::join_all(flushes).await;
         stream::iter(clusters)
-            .for_each_concurrent(OPENING_AT_ONCE, |hosted| async move { hosted.stop(STOP_PATIENCE).await })
+            .for_each_concurrent(STOPPING_AT_ONCE, |hosted| async move { hosted.stop(STOP_PATIENCE).await })
             .await;
         self.shared.host.close().await;
     }
@@ -370,10 +379,16 @@ impl Shared {
             self.keys.awaited.write().insert(id, why);
         } else if error.is_damage() {
             self.keys.awaited.write().remove(&id);
-            self.damaged.write().insert(id, format!("{}; {}", error.in_full(), HostError::ADVICE));
+            self.damaged
+                .write()
+                .insert(id, Status::data_loss(format!("{}; {}", error.in_full(), HostError::ADVICE)));
+        } else if matches!(error, HostError::NotAdmitted(_)) {
+            self.damaged.write().insert(id, Status::data_loss(error.in_full()));
+        } else if error.is_full() && self.host.has(id) && !self.is_hibernated(id) {
+            self.damaged.write().insert(id, Status::resource_exhausted(error.in_full()));
         } else if matches!(error, HostError::Joining(_)) || (error.is_shortage() && !self.is_hibernated(id)) {
             // For `repair` to try again; one that hibernates is tried by its next client.
-            self.damaged.write().insert(id, error.in_full());
+            self.damaged.write().insert(id, Status::unavailable(error.in_full()));
         }
     }
 
@@ -387,6 +402,11 @@ impl Shared {
         orders.retain(|_, order| Arc::strong_count(order) > 1);
         orders.shrink_to(OPENING_AT_ONCE);
     }
+}
+
+/// Whether the disk of `directory` is known to have less than `bytes` free.
+fn has_less_free(directory: &std::path::Path, bytes: u64) -> bool {
+    rustix::fs::statvfs(directory).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < bytes)
 }
 
 /// Deletes what has expired, cluster by cluster. One timer for the cell: idle clusters have none.

@@ -110,9 +110,10 @@ type Templates = Arc<Vec<Template>>;
 /// Encoded once for each set of extra defaults; in practice there is one set, per emulated version one more.
 const MAX_SETS: usize = 8;
 
-fn shared(extra: &[(Gvr, Document)]) -> Result<Templates, BootstrapError> {
-    static SETS: LazyLock<Mutex<HashMap<u64, Templates>>> = LazyLock::new(Mutex::default);
-    let which = fingerprint(extra);
+fn shared(extra: &'static [(Gvr, Document)]) -> Result<Templates, BootstrapError> {
+    static SETS: LazyLock<Mutex<HashMap<(usize, usize), Templates>>> = LazyLock::new(Mutex::default);
+    // What lives for ever is known by where it lies.
+    let which = (extra.as_ptr().addr(), extra.len());
     if let Some(found) = SETS.lock().get(&which) {
         return Ok(found.clone());
     }
@@ -144,43 +145,6 @@ fn complete(resource: &ResourceInfo, document: &Document) -> Document {
         document.set_generation(1);
     }
     document
-}
-
-fn fingerprint(extra: &[(Gvr, Document)]) -> u64 {
-    use std::hash::{DefaultHasher, Hash, Hasher};
-    let mut hasher = DefaultHasher::new();
-    for (gvr, document) in extra {
-        gvr.hash(&mut hasher);
-        hash_value(
-            &document.0.iter().map(|(key, value)| (key.as_str(), value)).collect::<Vec<_>>(),
-            &mut hasher,
-        );
-    }
-    hasher.finish()
-}
-
-fn hash_value(members: &[(&str, &Value)], hasher: &mut std::hash::DefaultHasher) {
-    use std::hash::Hash;
-    for (key, value) in members {
-        key.hash(hasher);
-        match value {
-            Value::Null => 0u8.hash(hasher),
-            Value::Bool(flag) => flag.hash(hasher),
-            Value::Number(number) => number.hash(hasher),
-            Value::String(text) => text.hash(hasher),
-            Value::Array(items) => {
-                items.len().hash(hasher);
-                hash_value(&items.iter().map(|item| ("", item)).collect::<Vec<_>>(), hasher);
-            }
-            Value::Object(members) => {
-                members.len().hash(hasher);
-                hash_value(
-                    &members.iter().map(|(key, value)| (key.as_str(), value)).collect::<Vec<_>>(),
-                    hasher,
-                );
-            }
-        }
-    }
 }
 
 fn document(value: Value) -> Document {
