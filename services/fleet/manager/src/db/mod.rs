@@ -182,14 +182,16 @@ impl Db {
                     .synchronous(SqliteSynchronous::Full)
                     .foreign_keys(true)
                     .busy_timeout(ACQUIRE_TIMEOUT);
-                let pool = SqlitePoolOptions::new()
-                    .max_connections(MAX_CONNECTIONS)
-                    .acquire_timeout(ACQUIRE_TIMEOUT)
-                    .connect_with(options)
-                    .await
-                    .map_err(open)?;
-                migrator.run(&pool).await.map_err(migrate)?;
-                statement::Pool::Sqlite(pool)
+                let pool = |connections| {
+                    SqlitePoolOptions::new()
+                        .max_connections(connections)
+                        .acquire_timeout(ACQUIRE_TIMEOUT)
+                        .test_before_acquire(false)
+                        .connect_with(options.clone())
+                };
+                let writer = pool(1).await.map_err(open)?;
+                migrator.run(&writer).await.map_err(migrate)?;
+                statement::Pool::Sqlite { readers: pool(MAX_CONNECTIONS).await.map_err(open)?, writer }
             }
             Place::Postgres(url) => {
                 let options = PgConnectOptions::from_str(url).map_err(open)?.application_name("roadstead");
@@ -210,7 +212,10 @@ impl Db {
     /// so that the one file is the whole database.
     pub(crate) async fn close(&self) {
         match &self.pool {
-            statement::Pool::Sqlite(pool) => pool.close().await,
+            statement::Pool::Sqlite { readers, writer } => {
+                readers.close().await;
+                writer.close().await;
+            }
             statement::Pool::Postgres(pool) => pool.close().await,
         }
     }

@@ -20,7 +20,12 @@ use super::{Db, DbError};
 
 #[derive(Debug, Clone)]
 pub(super) enum Pool {
-    Sqlite(SqlitePool),
+    /// SQLite has one writer at a time and lets the others sleep and try again, for ever longer and in no order. So
+    /// they queue for the one connection of `writer` instead.
+    Sqlite {
+        readers: SqlitePool,
+        writer: SqlitePool,
+    },
     Postgres(PgPool),
 }
 
@@ -246,21 +251,21 @@ impl Db {
     /// Every row.
     pub(crate) async fn all<T: Read>(&self, statement: Statement) -> Result<Vec<T>, DbError> {
         match &self.pool {
-            Pool::Sqlite(pool) => all!(statement, pool, Row::Sqlite),
+            Pool::Sqlite { readers, .. } => all!(statement, readers, Row::Sqlite),
             Pool::Postgres(pool) => all!(statement, pool, Row::Postgres),
         }
     }
     /// The first row, if there is one.
     pub(crate) async fn one<T: Read>(&self, statement: Statement) -> Result<Option<T>, DbError> {
         match &self.pool {
-            Pool::Sqlite(pool) => one!(statement, pool, Row::Sqlite),
+            Pool::Sqlite { readers, .. } => one!(statement, readers, Row::Sqlite),
             Pool::Postgres(pool) => one!(statement, pool, Row::Postgres),
         }
     }
     /// How many rows it touched.
     pub(crate) async fn run(&self, statement: Statement) -> Result<u64, DbError> {
         match &self.pool {
-            Pool::Sqlite(pool) => run!(statement, pool),
+            Pool::Sqlite { writer, .. } => run!(statement, writer),
             Pool::Postgres(pool) => run!(statement, pool),
         }
     }
@@ -271,7 +276,7 @@ impl Db {
     /// an `UPDATE` that changes nothing: both databases know that, and only one knows `FOR UPDATE`.
     pub(crate) async fn begin(&self) -> Result<Tx, DbError> {
         Ok(match &self.pool {
-            Pool::Sqlite(pool) => Tx::Sqlite(pool.begin_with("BEGIN IMMEDIATE").await?),
+            Pool::Sqlite { writer, .. } => Tx::Sqlite(writer.begin_with("BEGIN IMMEDIATE").await?),
             Pool::Postgres(pool) => Tx::Postgres(pool.begin().await?),
         })
     }
