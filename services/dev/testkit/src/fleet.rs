@@ -212,8 +212,13 @@ impl Fleet {
 
     /// The manager's API with the provider's token.
     pub fn client(&self) -> Result<Client> {
-        let read = |name: &str| std::fs::read_to_string(self.data().join(name)).context(name.to_owned());
-        Ok(Client::new(&format!("https://{}", self.manager), &read("fleet-ca.pem")?, &read("admin.token")?)?)
+        self.client_with(&std::fs::read_to_string(self.data().join("admin.token")).context("admin.token")?)
+    }
+
+    /// The manager's client, as whoever `token` is.
+    pub fn client_with(&self, token: &str) -> Result<Client> {
+        let ca = std::fs::read_to_string(self.data().join("fleet-ca.pem")).context("fleet-ca.pem")?;
+        Ok(Client::new(&format!("https://{}", self.manager), &ca, token)?)
     }
 
     /// Process ids of children of `up` whose command line has `word` in it.

@@ -1,6 +1,5 @@
 //! Checkpoints and data keys, on a disk that fills up, loses files and loses power.
 
-#[allow(dead_code)]
 #[path = "../cells/mod.rs"]
 mod cells;
 mod small;
