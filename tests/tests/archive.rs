@@ -173,6 +173,11 @@ async fn a_bad_archive_harms_nothing_and_a_good_one_outlives_the_cell() -> Resul
     refused(&fleet, "restore demo --to latest", "fork it from its archive")?;
     cli(&fleet, "fork demo rescued")?;
     assert_eq!(Cluster::open(&fleet, "rescued")?.names().await?, ["first", "second", "third"]);
+
+    until("the loss to be shown", async || Ok(cli(&fleet, "get demo")?.contains("unavailable"))).await?;
+    cli(&fleet, "delete demo --timeout 90s")?;
+    let receipts = json(&fleet, "receipts")?.to_string();
+    ensure!(!archive.exists() && receipts.contains("left at the cloud provider"), "{receipts}");
     Ok(())
 }
 

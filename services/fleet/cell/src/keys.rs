@@ -53,6 +53,7 @@ pub(crate) fn existing_vault(file: &Path, plugin: Option<&Path>) -> Result<Arc<d
 /// Which key is missing and what to do about it, if that is what `error` is.
 pub(crate) fn missing(error: &HostError) -> Option<String> {
     let advice = match error {
+        _ if error.is_full() => return None,
         HostError::Store(store_raft::HostError::Key { .. }) => {
             "the cluster is served again once that key is back"
         }

@@ -23,7 +23,7 @@ use fleet_rpc::{
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use tracing::Instrument;
 use x509_parser::prelude::FromDer;
 
@@ -40,6 +40,9 @@ const MANAGER: &str = "manager";
 
 /// No credential of a cluster lives longer.
 const LONGEST_CREDENTIAL: Duration = base_net::pki::YEAR;
+
+/// With less free than this a cell asks for no more replicas: the log's next segment, and its reserve.
+const LEAST_FREE_BYTES: u64 = 64 << 20;
 
 pub(crate) fn serve(
     listener: TcpListener,
@@ -93,7 +96,7 @@ impl Orders {
     async fn hosted(&self, id: &str) -> Result<Arc<Hosted>, Status> {
         let id = cluster_id(id)?;
         self.0.awake(id).await.map_err(refuse)?.ok_or_else(|| match self.0.damaged.read().get(&id) {
-            Some(why) => Status::data_loss(why.clone()),
+            Some(why) => why.clone(),
             None => match self.0.keys.awaited.read().get(&id) {
                 Some(why) => keys::unavailable(why.clone()),
                 None => Status::not_found("this cell does not serve that cluster"),
@@ -260,6 +263,10 @@ impl Cell for Orders {
 
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
         let (dozing, hibernated) = self.0.dozing_and_hibernated();
+        let full = crate::has_less_free(&self.0.store, LEAST_FREE_BYTES);
+        let awaiting_key = self.0.keys.awaited.read().keys().map(ToString::to_string).collect();
+        let lost = |(id, why): (&TenantId, &Status)| (why.code() == Code::DataLoss).then(|| id.to_string());
+        let damaged = self.0.damaged.read().iter().filter_map(lost).collect();
         let clusters = self.0.clusters.read();
         let leads = clusters.iter().filter_map(|(id, hosted)| {
             let term = (*hosted.group().leadership().borrow())?;
@@ -267,7 +274,14 @@ impl Cell for Orders {
             (hosted.group().cells().len() > 1)
                 .then(|| LedCluster { cluster_id: id.to_string(), term: term.0 })
         });
-        Ok(Response::new(HealthResponse { leads: leads.collect(), dozing, hibernated }))
+        Ok(Response::new(HealthResponse {
+            leads: leads.collect(),
+            dozing,
+            hibernated,
+            damaged,
+            awaiting_key,
+            full,
+        }))
     }
 
     async fn store(&self, request: Request<StoreRequest>) -> Result<Response<StoreResponse>, Status> {
@@ -323,7 +337,7 @@ impl Cell for Orders {
         let damaged = self.0.damaged.read();
         let problems = damaged.iter().map(|(id, why)| ClusterReport {
             cluster_id: id.to_string(),
-            problem: why.clone(),
+            problem: why.message().to_owned(),
             ..ClusterReport::default()
         });
         let problems = problems.filter(|one| only.is_empty() || only.contains(&one.cluster_id));

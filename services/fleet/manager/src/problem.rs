@@ -99,6 +99,10 @@ impl From<DbError> for Failure {
     }
 }
 
+/// What a tenant is told of a cluster without a readable replica.
+pub(crate) const DATA_LOST: &str =
+    "the cluster's data is damaged or lost on its cells; fork it from its archive";
+
 impl From<DriveError> for Failure {
     fn from(error: DriveError) -> Failure {
         match error {
@@ -111,8 +115,7 @@ impl From<DriveError> for Failure {
             // Where and what to do names files, and is the operator's.
             DriveError::Cell(status) if status.code() == tonic::Code::DataLoss => {
                 tracing::error!(why = status.message(), "asked for a cluster whose data is damaged");
-                let why = "the cluster's data is damaged on its cell; its provider has to restore it";
-                Failure::Unavailable(why.to_owned())
+                Failure::Unavailable(DATA_LOST.to_owned())
             }
             DriveError::Cell(status) if status.code() == tonic::Code::ResourceExhausted => {
                 tracing::error!(why = status.message(), "a cell's disk is full");

@@ -87,8 +87,9 @@ where
                         | Code::NotFound
                         | Code::FailedPrecondition
                         | Code::DeadlineExceeded
-                        // That replica's files; the others are whole.
+                        // That replica's files or disk; the others are whole.
                         | Code::DataLoss
+                        | Code::ResourceExhausted
                 );
                 failure = DriveError::Cell(status);
                 if !elsewhere {

@@ -43,6 +43,9 @@ pub struct Cluster {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
     pub state: ClusterState,
+    /// Why a `ready` cluster cannot serve, by what its cells said about a second ago.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unavailable: Option<String>,
     /// As its cells last said, about a second ago.
     #[serde(default)]
     pub temperature: Temperature,

@@ -215,4 +215,10 @@ pub struct CellInfo {
     /// Clusters of several replicas that it leads.
     #[serde(default)]
     pub leaders: u32,
+    /// Its disk has no room, so it is given no new replicas.
+    #[serde(default)]
+    pub full: bool,
+    /// While it is draining or lost: the first 20 clusters that cannot leave it for want of a quorum, in words.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stuck: Vec<String>,
 }

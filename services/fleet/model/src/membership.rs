@@ -98,6 +98,8 @@ pub struct Replicas {
     pub leaving: Vec<CellId>,
     /// Cells that cannot take one: they lack its cloud provider, or have yet to delete an earlier copy.
     pub barred: Vec<CellId>,
+    /// Members whose cells answer but cannot open their copy.
+    pub unreadable: Vec<CellId>,
     pub leader: Option<CellId>,
 }
 
@@ -125,7 +127,7 @@ pub struct Change {
 pub enum PlanError {
     #[error("{needed} more of the fleet's cells would have to take a replica, and {found} can")]
     NoRoom { needed: usize, found: usize },
-    #[error("most of the cluster's replicas are away")]
+    #[error("most of the cluster's replicas are away or unreadable")]
     NoQuorum,
     #[error("the cluster has no replica on the cell that it is to leave")]
     NotThere,
@@ -207,6 +209,7 @@ pub fn balance(clusters: &[(TenantId, Replicas)], fleet: &Fleet) -> Vec<Transfer
 /// Who votes while a change is under way, only the group knows; that change has begun anyway.
 fn check_quorum(replicas: &Replicas, fleet: &Fleet) -> Result<(), PlanError> {
     let there = replicas.members.iter().filter(|id| fleet.get(id).is_some_and(|cell| cell.reachable));
+    let there = there.filter(|id| !replicas.unreadable.contains(id));
     if replicas.is_settled() && there.count() * 2 <= replicas.members.len() {
         return Err(PlanError::NoQuorum);
     }
@@ -245,14 +248,15 @@ mod tests {
         cells.char_indices().map(|(place, letter)| (id(place), cell(letter))).collect()
     }
 
-    /// A letter per cell: `m` member, `M` leader, `j` joining, `l` leaving, `b` barred.
+    /// A letter per cell: `m` member, `M` leader, `j` joining, `l` leaving, `b` barred, `u` unreadable member.
     fn replicas(cells: &str, wanted: u8) -> Replicas {
         let with =
             |letters: &str| cells.match_indices(|one| letters.contains(one)).map(|(at, _)| id(at)).collect();
         let leader = cells.find('M').map(id);
         Replicas {
             wanted,
-            members: with("mM"),
+            members: with("mMu"),
+            unreadable: with("u"),
             joining: with("j"),
             leaving: with("l"),
             barred: with("b"),
@@ -286,6 +290,8 @@ mod tests {
             ("a....", "mMm..", 3, "....."),
             ("xd..f", "mMm..", 3, "-..+."),
             ("xa...", "mmm..", 3, "NoQuorum"),
+            ("d....", "u....", 1, "NoQuorum"),
+            ("d....", "uMm..", 3, "-..+."),
             ("...x.", "lMmj.", 3, "...-+"),
         ] {
             assert_eq!(drawn(plan(&replicas(now, wanted), &fleet(cells))), change, "{cells} {now} {wanted}");

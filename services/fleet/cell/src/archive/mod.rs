@@ -64,6 +64,11 @@ pub struct ArchiveConfig {
 }
 
 impl ArchiveConfig {
+    /// What the archive leaves free of its disk, in bytes, if not even that is free: nothing is archived then.
+    pub fn missing_reserve(&self) -> Option<u64> {
+        crate::has_less_free(&self.directory, RESERVE_BYTES).then_some(RESERVE_BYTES)
+    }
+
     /// Makes the key, unless it is there or the directory holds archives that another one sealed.
     pub fn ensure_key(&self) -> std::io::Result<()> {
         let mut folders = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();

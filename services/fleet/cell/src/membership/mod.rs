@@ -87,8 +87,8 @@ async fn join(cell: &Shared, assignment: &Assignment, damage: &HostError) -> Res
                 return Ok(group);
             }
             Err(_) if is_new && Instant::now() < deadline => tokio::time::sleep(JOIN_RETRY).await,
-            Err(error) if is_new => return Err(HostError::Joining(error.to_string())),
-            Err(error) => return Err(HostError::Joining(format!("{}; {error}", damage.in_full()))),
+            Err(error) if is_new => return Err(HostError::NotAdmitted(error.to_string())),
+            Err(error) => return Err(HostError::NotAdmitted(format!("{}; {error}", damage.in_full()))),
         }
     }
 }
@@ -117,7 +117,7 @@ async fn repair_one(cell: &Shared, id: TenantId, round: u64) {
         if let Some(hosted) = hosted {
             hosted.stop(STOP_PATIENCE).await;
         }
-        cell.damaged.write().insert(id, why);
+        cell.damaged.write().insert(id, tonic::Status::unavailable(why));
     }
     let has_backed_off = round.is_power_of_two() || round.is_multiple_of(LONGEST_BACKOFF_ROUNDS);
     let outcome = match role(cell, &assignment) {

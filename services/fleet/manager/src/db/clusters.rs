@@ -38,6 +38,7 @@ impl Read for Cluster {
             id,
             temperature: if hibernation.is_some() { Temperature::Hibernated } else { Temperature::Active },
             hibernation,
+            unavailable: None,
             organization: row.parsed("organization")?,
             name: row.parsed("name")?,
             state: ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))?,
@@ -198,11 +199,26 @@ impl Db {
         self.run(again.bind(id)).await.map(drop)
     }
 
-    /// Hibernates it for `reason`, or ends that; false unless it is ready. Its cells have to hear of it.
-    pub(crate) async fn set_hibernation(&self, id: TenantId, reason: Option<&str>) -> Result<bool, DbError> {
-        let set = sql("UPDATE clusters SET hibernated = $2, generation = generation + 1
-             WHERE id = $1 AND state = 'ready'");
-        Ok(self.run(set.bind(id).bind(reason)).await? > 0)
+    /// Hibernates it for `reason`, or ends that; its cells have to hear of it. False unless it is ready, and where
+    /// anybody else would change the provider's hibernation.
+    pub(crate) async fn set_hibernation(
+        &self,
+        id: TenantId,
+        reason: Option<&str>,
+        by_provider: bool,
+    ) -> Result<bool, DbError> {
+        let set = sql(
+            "UPDATE clusters SET hibernated = $2, hibernated_by_provider = $3, generation = generation + 1
+             WHERE id = $1 AND state = 'ready' AND hibernated_by_provider <= $4",
+        );
+        let set = set.bind(id).bind(reason).bind(by_provider && reason.is_some()).bind(by_provider);
+        Ok(self.run(set).await? > 0)
+    }
+
+    pub(crate) async fn is_hibernated_by_provider(&self, id: TenantId) -> Result<bool, DbError> {
+        let held = sql("SELECT id FROM clusters WHERE id = $1 AND hibernated_by_provider = 1");
+        let held: Option<IdRow> = self.one(held.bind(id)).await?;
+        Ok(held.is_some())
     }
 
     /// Clusters that are not where they should be, oldest first.

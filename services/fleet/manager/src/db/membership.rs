@@ -68,6 +68,7 @@ impl Read for Placement {
                 joining: cells(row, "joining")?,
                 leaving: cells(row, "leaving")?,
                 barred: cells(row, "stale")?,
+                unreadable: Vec::new(),
                 leader: None,
             },
         })

@@ -28,7 +28,7 @@ use crate::State;
 use crate::db::Origin;
 use crate::lifecycle::archive;
 use crate::lifecycle::driver::DriveError;
-use crate::problem::Failure;
+use crate::problem::{DATA_LOST, Failure};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
     params(("organization" = String, Path), ("cluster" = String, Path)),
@@ -108,6 +108,7 @@ pub(super) async fn fork(
 ) -> Answer<(StatusCode, HeaderMap, Json<Fork>)> {
     let source =
         state.db.cluster(at.organization.id, &request.source).await?.ok_or(Failure::NotFound("cluster"))?;
+    super::hibernation::check_not_held(&state, &at.caller, source.id).await?;
     // Before anything is made, so that a point that cannot be read leaves no cluster behind.
     let origin = match state.db.origin(TenantId::from_uuid(new.id)).await? {
         Some(earlier) => earlier,
@@ -151,7 +152,7 @@ async fn carry_out(
     };
     let done = archive::restore(state, &at.cluster, &request).await.map_err(|error| match error {
         DriveError::Cell(status) if status.code() == Code::DataLoss => {
-            Failure::Conflict("the cluster's cells have lost its data; fork it from its archive".to_owned())
+            Failure::Conflict(DATA_LOST.to_owned())
         }
         DriveError::Cell(status) => {
             tracing::warn!(tenant = %at.cluster.id, why = status.message(), "no cell confirmed a restore");

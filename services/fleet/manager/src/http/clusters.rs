@@ -41,7 +41,7 @@ pub(super) const PATCH_TRIES: usize = 5;
 pub(super) async fn list(state: Shared, at: InOrganization, query: PageQuery) -> Answer<Json<Page<Cluster>>> {
     let limit = query.limit()?;
     let items = state.db.clusters(at.organization.id, at.only(), query.after(), limit + 1).await?;
-    let items = items.into_iter().map(|cluster| state.temperatures.of(cluster)).collect();
+    let items = items.into_iter().map(|cluster| observe::shown(&state, cluster)).collect();
     Ok(page(items, limit, |item| item.name.to_string()))
 }
 
@@ -135,6 +135,7 @@ async fn insert(
         state: ClusterState::Creating,
         temperature: fleet_model::Temperature::Active,
         hibernation: None,
+        unavailable: None,
         kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),
         replicas,
         cells,
@@ -161,7 +162,7 @@ async fn insert(
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Cluster), (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn get(state: Shared, at: InCluster) -> Answer<Json<Cluster>> {
-    Ok(Json(state.temperatures.of(at.cluster)))
+    Ok(Json(observe::shown(&state, at.cluster)))
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "update_cluster",
@@ -175,7 +176,7 @@ pub(super) async fn update(
     at: InCluster,
     Body(change): Body<UpdateCluster>,
 ) -> Answer<Json<Cluster>> {
-    let mut before = state.temperatures.of(at.cluster);
+    let mut before = observe::shown(&state, at.cluster);
     // A patch is about what is there when it is written: whoever was quicker has changed that.
     for _ in 0..PATCH_TRIES {
         let mut after = before.clone();
@@ -262,7 +263,7 @@ async fn choose_cells(state: &State, replicas: u8) -> Result<Result<Vec<CellId>,
             id: cell.id,
             reachable: state.observed.is_reachable(cell.id),
             clusters: cell.clusters,
-            capacity: if cell.state == CellState::Active { cell.capacity } else { 0 },
+            capacity: if cell.state == CellState::Active { state.observed.capacity(&cell) } else { 0 },
         })
         .collect();
     Ok(place(&candidates, replicas).map(|mut chosen| {

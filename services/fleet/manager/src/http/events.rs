@@ -112,7 +112,7 @@ async fn look(state: &State, at: &InOrganization) -> Result<Vec<Event>, DbError>
     let pools = state.db.pools_of(organization, at.only(), MOST).await?;
     let mut operations = state.db.operations(organization, at.only(), None, "", OPERATIONS).await?;
     operations.reverse();
-    events.extend(clusters.into_iter().map(|cluster| Event::Cluster(state.temperatures.of(cluster))));
+    events.extend(clusters.into_iter().map(|cluster| Event::Cluster(crate::observe::shown(state, cluster))));
     events.extend(pools.into_iter().map(Event::NodePool));
     events.extend(operations.into_iter().map(Event::Operation));
     Ok(events)

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use fleet_model::membership::CellState;
 use fleet_model::{CellInfo, Page, Problem};
 use utoipa::OpenApi;
 
@@ -20,21 +21,27 @@ pub(super) async fn cells(state: Shared, query: PageQuery) -> Answer<Json<Page<C
     // A fleet has few cells, so the page is cut here.
     let cells = state.db.cells().await?;
     let after = cells.into_iter().filter(|cell| cell.name.as_str() > query.after());
-    let items =
-        after.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).map(|cell| info(&state, cell)).collect();
+    let cells: Vec<CellRow> = after.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).collect();
+    let mut items = Vec::new();
+    for cell in cells {
+        items.push(info(&state, cell).await?);
+    }
     Ok(page(items, limit, |item| item.name.to_string()))
 }
 
 /// What is known of a cell is a second old; asking here would take as long as the slowest.
-pub(super) fn info(state: &State, cell: CellRow) -> CellInfo {
-    CellInfo {
+pub(super) async fn info(state: &State, cell: CellRow) -> Answer<CellInfo> {
+    let is_emptied = cell.state != CellState::Active && cell.clusters > 0;
+    Ok(CellInfo {
+        stuck: if is_emptied { crate::membership::stuck(state, cell.id).await? } else { Vec::new() },
+        full: state.observed.is_full(cell.id),
         reachable: state.observed.is_reachable(cell.id),
         leaders: state.observed.leaders_on(cell.id),
         id: cell.id,
         name: cell.name,
         clusters: cell.clusters,
         state: cell.state,
-    }
+    })
 }
 
 pub(super) async fn openapi() -> Json<utoipa::openapi::OpenApi> {

@@ -13,6 +13,7 @@ use super::body::{BodyOrDefault, check_description};
 use super::clusters::drive_soon;
 use super::{Answer, Shared};
 use crate::State;
+use crate::auth::Caller;
 use crate::problem::{Failure, Faults};
 
 /// How long a request waits for the cluster's cells. They are told until they have heard it.
@@ -33,7 +34,7 @@ pub(super) async fn hibernate(
     let mut faults = Faults::default();
     faults.note("/reason", check_description(&request.reason));
     faults.none()?;
-    set(&state, at.cluster.id, Some(&request.reason)).await
+    set(&state, &at, Some(&request.reason)).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
@@ -44,7 +45,7 @@ pub(super) async fn hibernate(
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn wake(state: Shared, at: InCluster) -> Answer<(StatusCode, Json<Cluster>)> {
-    let answer = set(&state, at.cluster.id, None).await?;
+    let answer = set(&state, &at, None).await?;
     if answer.0 == StatusCode::OK {
         // One that hibernated by itself has the same assignment as before.
         let request = fleet_rpc::WakeClusterRequest { cluster_id: at.cluster.id.to_string() };
@@ -57,8 +58,22 @@ pub(super) async fn wake(state: Shared, at: InCluster) -> Answer<(StatusCode, Js
     Ok(answer)
 }
 
-async fn set(state: &Arc<State>, id: TenantId, reason: Option<&str>) -> Answer<(StatusCode, Json<Cluster>)> {
-    if !state.db.set_hibernation(id, reason).await? {
+/// Refuses all but the provider while the cluster is hibernated by the provider.
+pub(super) async fn check_not_held(state: &State, caller: &Caller, id: TenantId) -> Answer<()> {
+    if !caller.is_provider() && state.db.is_hibernated_by_provider(id).await? {
+        return Err(Failure::Forbidden("the provider has hibernated this cluster, and has to wake it first"));
+    }
+    Ok(())
+}
+
+async fn set(
+    state: &Arc<State>,
+    at: &InCluster,
+    reason: Option<&str>,
+) -> Answer<(StatusCode, Json<Cluster>)> {
+    let id = at.cluster.id;
+    if !state.db.set_hibernation(id, reason, at.caller.is_provider()).await? {
+        check_not_held(state, &at.caller, id).await?;
         return Err(Failure::Conflict("the cluster is being created or deleted".to_owned()));
     }
     state.changes.touch();

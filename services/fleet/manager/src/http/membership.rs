@@ -79,7 +79,7 @@ pub(super) async fn update_cell(
     let cell = cells.into_iter().find(|cell| cell.name.as_str() == name).ok_or(Failure::NotFound("cell"))?;
     state.db.set_cell_state(&cell.name, request.state).await?;
     state.memberships.nudge.notify_one();
-    Ok(Json(super::fleet::info(&state, CellRow { state: request.state, ..cell })))
+    Ok(Json(super::fleet::info(&state, CellRow { state: request.state, ..cell }).await?))
 }
 
 /// Takes a change back, as long as no replica has been given up for it.
@@ -130,6 +130,7 @@ async fn change(
             }
             Ok(_) => {}
             // A cell that was away a second ago may be back.
+            Err(PlanError::NoQuorum) if attempt == 0 => observe::look(state).await,
             Err(_) if attempt == 0 && fleet.values().any(|cell| !cell.reachable) => {
                 observe::look(state).await
             }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::{CellId, TenantId};
 use fleet_model::{ClusterState, OperationKind, ReceiptResource};
 use fleet_rpc::{Assignment, DrainClusterRequest, DrainClusterResponse, Revocation};
 use futures::stream::{self, StreamExt};
@@ -24,6 +24,7 @@ use super::receipts;
 use crate::db::{DbError, RevocationRow};
 use crate::http::clusters::begin;
 use crate::membership::upkeep;
+use crate::observe::{self, Outage};
 use crate::{State, replicas, routing};
 
 /// The loop looks this often when nothing is under way and nobody nudged it.
@@ -185,6 +186,13 @@ async fn drain(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
         Err(DriveError::Cell(status)) if status.code() == Code::NotFound && row.assigned_generation == 0 => {
             DrainClusterResponse::default()
         }
+        Err(_) if is_beyond_repair(state, row, &lost).await => {
+            // In the rows first: a cell that has deleted its copy no longer says that it was damaged.
+            for cell in &row.cluster.cells {
+                state.db.write_off(id, *cell).await?;
+            }
+            return Ok(true);
+        }
         Err(error) => return Err(error),
     };
     if drained.left > 0 {
@@ -201,6 +209,21 @@ async fn drain(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
     let progress = Progress::running(60, "removing the cluster's data");
     state.db.progress_of(id, OperationKind::ClusterDelete, &progress).await?;
     Ok(true)
+}
+
+/// Whether every replica is damaged or on a `lost` cell. A missing key, or a cell that is only away, may come back.
+async fn is_beyond_repair(state: &State, row: &ClusterRow, lost: &[CellId]) -> bool {
+    let is_gone = |cell: &CellId| match state.observed.outage(row.cluster.id, *cell) {
+        Some(Outage::Damaged) => true,
+        Some(Outage::Away) => lost.contains(cell),
+        Some(Outage::NoKey) | None => false,
+    };
+    if !row.cluster.cells.iter().all(is_gone) {
+        return false;
+    }
+    // What was known is a second old.
+    observe::look(state).await;
+    row.cluster.cells.iter().all(is_gone)
 }
 
 fn resource(made: fleet_rpc::CloudResource) -> ReceiptResource {
@@ -271,7 +294,7 @@ async fn note(state: &State, row: &ClusterRow, error: &DriveError) -> Result<(),
     // What the tenant may know: that it is tried again, not the fleet's addresses and errors.
     let message = match error {
         DriveError::Cell(status) if status.code() == Code::DataLoss => {
-            "the cluster's data is damaged on its cell; its provider has to restore it"
+            "a replica's data is damaged; trying again"
         }
         DriveError::Cell(status) if status.metadata().contains_key(fleet_rpc::KEY_UNAVAILABLE) => {
             "the cluster's encryption key is not available; trying again"

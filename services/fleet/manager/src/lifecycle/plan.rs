@@ -215,6 +215,7 @@ mod tests {
                 labels: Default::default(),
                 temperature: fleet_model::Temperature::Active,
                 hibernation: None,
+                unavailable: None,
                 server_name: fleet_model::server_name(&id),
                 created_at: "2026-12-01T00:00:00Z".parse().unwrap(),
                 operation: None,

@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use fleet_model::OperationKind;
-use fleet_model::membership::{Cell, CellState, Change, Fleet, Replicas, plan};
+use fleet_model::membership::{Cell, CellState, Change, Fleet, PlanError, Replicas, plan};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::State;
 use crate::db::{CellRow, DbError, Placement};
+use crate::observe::Outage;
 
 /// The loop looks this often when nobody nudged it, and never more often than the second.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,6 +33,8 @@ const DEAD_AFTER: Duration = Duration::from_secs(600);
 const CHANGES_AT_ONCE: usize = 16;
 /// One that takes longer is stuck or huge, and keeps nobody waiting any more (DESIGN §9).
 const COUNTED_FOR: Duration = Duration::from_secs(30);
+/// Clusters that [`stuck`] names: a screenful, and a query each.
+const STUCK_NAMED: usize = 20;
 
 /// What this manager remembers between rounds. Another manager's work on the same cluster is harmless.
 #[derive(Debug, Default)]
@@ -102,6 +105,25 @@ pub(crate) fn carry_out(state: &Arc<State>, cluster: TenantId) {
     });
 }
 
+/// The first clusters that cannot leave `cell` for want of a quorum, each with the reason.
+pub(crate) async fn stuck(state: &State, cell: CellId) -> Result<Vec<String>, DbError> {
+    let fleet = fleet(state, &state.db.cells().await?);
+    let mut placements = state.db.placements_on(cell).await?;
+    placements.retain(|one| plan(&observed(state, one, &fleet), &fleet) == Err(PlanError::NoQuorum));
+    placements.sort_by_key(|one| one.cluster);
+    placements.truncate(STUCK_NAMED);
+    let mut stuck = Vec::new();
+    for placement in placements {
+        let Some(cluster) = state.db.cluster_row(placement.cluster).await?.map(|row| row.cluster) else {
+            continue;
+        };
+        if let Some(why) = state.observed.unavailable(&cluster) {
+            stuck.push(format!("{} of {} ({}): {why}", cluster.name, cluster.organization, cluster.id));
+        }
+    }
+    Ok(stuck)
+}
+
 /// The cells as the planner sees them.
 pub(crate) fn fleet(state: &State, cells: &[CellRow]) -> Fleet {
     let mut away_since = state.memberships.away_since.lock();
@@ -112,7 +134,10 @@ pub(crate) fn fleet(state: &State, cells: &[CellRow]) -> Fleet {
         }
         let dead = !reachable && away_since.entry(row.id).or_insert_with(Instant::now).elapsed() > DEAD_AFTER;
         let evacuating = dead || row.state != CellState::Active;
-        (row.id, Cell { reachable, evacuating, replicas: row.clusters, capacity: row.capacity })
+        (
+            row.id,
+            Cell { reachable, evacuating, replicas: row.clusters, capacity: state.observed.capacity(row) },
+        )
     };
     cells.iter().map(seen).collect()
 }
@@ -121,6 +146,10 @@ pub(crate) fn fleet(state: &State, cells: &[CellRow]) -> Fleet {
 pub(crate) fn observed(state: &State, placement: &Placement, fleet: &Fleet) -> Replicas {
     let mut replicas = placement.replicas.clone();
     replicas.leader = state.observed.leader(placement.cluster);
+    let is_unreadable = |cell: &CellId| {
+        matches!(state.observed.outage(placement.cluster, *cell), Some(Outage::Damaged | Outage::NoKey))
+    };
+    replicas.unreadable = replicas.members.iter().copied().filter(is_unreadable).collect();
     if !placement.provider.is_empty() {
         let lacks = |cell: &&CellId| state.providers.check(**cell, Some(&placement.provider), None).is_err();
         replicas.barred.extend(fleet.keys().filter(lacks));

@@ -113,6 +113,9 @@ pub(super) async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness:
     let row = state.db.cluster_row(id).await.unwrap().unwrap();
     assert!(row.generation > row.assigned_generation, "{row:?}");
 
+    the_provider_s_hibernation_holds(harness, &ann, &path).await;
+    a_cell_that_is_away_is_shown(harness, &ann, &path).await;
+
     let pools = format!("{path}/nodepools");
     send(harness, &ann, "POST", &pools, json!({"name": "w", "size": 0})).await.is(201);
     let begun = send(harness, &ann, "DELETE", &path, Value::Null).await.is(202);
@@ -174,4 +177,26 @@ pub(super) async fn a_creation_that_fails_says_why_and_deletes_nothing_that_was_
     }
     let ended = state.db.operation(organization, creation.operation.id).await.unwrap().unwrap().operation;
     assert_eq!((ended.state, ended.message.as_str()), (OperationState::Failed, "too large"));
+}
+
+async fn the_provider_s_hibernation_holds(harness: &Harness, ann: &Who, path: &str) {
+    let provider = &harness.provider().await;
+    let ask = async |who: &Who, verb: &str| harness.send(who, "POST", &format!("{path}/{verb}"), None).await;
+    ask(ann, "hibernate").await.is(202);
+    ask(provider, "hibernate").await.is(202);
+    ask(ann, "hibernate").await.is(403);
+    ask(ann, "wake").await.is(403);
+    let fork = json!({"source": "other", "name": "copy"});
+    send(harness, ann, "POST", "/api/v1/organizations/red/forks", fork).await.is(403);
+    ask(provider, "wake").await.is(202);
+    ask(ann, "hibernate").await.is(202);
+    ask(ann, "wake").await.is(202);
+}
+
+async fn a_cell_that_is_away_is_shown(harness: &Harness, ann: &Who, path: &str) {
+    crate::observe::look(&harness.manager.state).await;
+    assert!(harness.send(ann, "GET", path, None).await.text("unavailable").contains("no cell"));
+    let (provider, drain) = (harness.provider().await, json!({"state": "draining"}));
+    let cell = send(harness, &provider, "PATCH", "/api/v1/cells/nowhere", drain).await.is(200);
+    assert!(cell.body["stuck"][0].as_str().unwrap().starts_with("other of red"), "{cell:?}");
 }

@@ -85,7 +85,8 @@ pub enum History {
 
 #[derive(Debug, Clone, Args)]
 pub struct ArchiveOptions {
-    /// An existing folder, best on another disk, to which clusters are archived. Remembered; in --data unless said
+    /// An existing folder, best on another disk, to which clusters are archived while that disk has more than
+    /// 512 MiB free. Remembered; in --data unless said
     #[arg(long, env = "ROADSTEAD_ARCHIVE", value_name = "DIR")]
     pub archive: Option<PathBuf>,
     /// The key without which no archive can be read; made if it is not there. Remembered; beside the provider's

@@ -134,7 +134,7 @@ pub enum Cluster {
         #[command(flatten)]
         shown: Shown,
     },
-    /// Wake a hibernated cluster
+    /// Wake a hibernated cluster; what the provider hibernated, only the provider wakes
     Wake {
         /// Name or id
         cluster: ClusterRef,

@@ -10,20 +10,29 @@ use fleet_model::membership::CellState;
 
 use super::connect;
 use super::exit::Mistake;
-use super::output::{Columns, many, note, say};
+use super::output::{Columns, many, note, plain, say};
 use crate::cli::{Cell, CellVerb, Connection, Wait};
 use crate::service;
 
 /// Between two looks at what is left on a cell.
 const POLL: Duration = Duration::from_millis(250);
 
+const WAYS_OUT: &str = "unless its cells or its key come back: `cluster fork` such a cluster from its archive and \
+    `cluster delete` it, or `cell recover` it from a replica that is left";
+
 const CELLS: Columns<CellInfo> = Columns {
-    names: &["NAME", "STATE", "REACHABLE", "REPLICAS", "LEADERS", "ID"],
+    names: &["NAME", "STATE", "REACHABLE", "DISK", "REPLICAS", "LEADERS", "ID"],
     row: |cell| {
         vec![
             cell.name.to_string(),
             cell.state.as_str().to_owned(),
             if cell.reachable { "yes" } else { "no" }.to_owned(),
+            match (cell.reachable, cell.full) {
+                (false, _) => "-",
+                (true, true) => "full",
+                (true, false) => "ok",
+            }
+            .to_owned(),
             cell.clusters.to_string(),
             cell.leaders.to_string(),
             cell.id.to_string(),
@@ -62,7 +71,15 @@ async fn evacuate(
     let client = connect(connection)?.client;
     let mut cell = client.set_cell_state(name, state).await?;
     let (began, mut said) = (Instant::now(), String::new());
+    let mut stuck = Vec::new();
     loop {
+        if !leaders_only && !cell.stuck.is_empty() && cell.stuck != stuck {
+            stuck.clone_from(&cell.stuck);
+            for cluster in &stuck {
+                note(&format!("cannot move {}", plain(cluster)));
+            }
+            note(WAYS_OUT);
+        }
         let line = format!(
             "cell {name} is {}: {} replicas and {} leaders left",
             cell.state.as_str(),

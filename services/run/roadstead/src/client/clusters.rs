@@ -10,17 +10,21 @@ use fleet_model::membership::MoveReplica;
 use fleet_model::{CreateCluster, CreateJoinToken, CreateKubeconfig, Hibernation, UpdateCluster};
 
 use super::exit::Mistake;
-use super::output::{Columns, age, many, note, one, raw, say};
+use super::output::{Columns, age, many, note, one, plain, raw, say};
 use super::{connect, wait};
 use crate::cli::{Cluster, Connection, LabelChange, Operation, Wait};
 
 const CLUSTERS: Columns<fleet_model::Cluster> = Columns {
     names: &["NAME", "STATE", "TEMPERATURE", "VERSION", "REPLICAS", "ID", "AGE"],
     row: |cluster| {
+        let (state, temperature) = match cluster.unavailable {
+            Some(_) => ("unavailable", "-"),
+            None => (cluster.state.as_str(), cluster.temperature.as_str()),
+        };
         vec![
             cluster.name.to_string(),
-            cluster.state.as_str().to_owned(),
-            cluster.temperature.as_str().to_owned(),
+            state.to_owned(),
+            temperature.to_owned(),
             cluster.kubernetes_version.clone(),
             cluster.replicas.to_string(),
             cluster.id.to_string(),
@@ -82,6 +86,13 @@ const RECEIPTS: Columns<fleet_model::Receipt> = Columns {
     },
 };
 
+/// On standard error, since a table has no room for it.
+fn note_outage(cluster: &fleet_model::Cluster) {
+    if let Some(why) = &cluster.unavailable {
+        note(&format!("{} is unavailable: {}", cluster.name, plain(why)));
+    }
+}
+
 pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
     let fleet = connect(connection)?;
     let client = &fleet.client;
@@ -100,10 +111,13 @@ pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
         Cluster::List { of, shown } => {
             let clusters = client.clusters(&fleet.org(&of)?).await?;
             let columns = if has_choice(client, &clusters).await { &PROVIDED } else { &CLUSTERS };
+            clusters.iter().for_each(note_outage);
             many(shown.output, &clusters, columns)
         }
         Cluster::Get { cluster, of, shown } => {
-            one(shown.output, &client.cluster(&fleet.org(&of)?, &cluster).await?, &CLUSTERS)
+            let cluster = client.cluster(&fleet.org(&of)?, &cluster).await?;
+            note_outage(&cluster);
+            one(shown.output, &cluster, &CLUSTERS)
         }
         Cluster::Update { cluster, name, labels, of, shown } => {
             let change = UpdateCluster { name, labels: patch(labels) };

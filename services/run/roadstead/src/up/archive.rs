@@ -48,6 +48,12 @@ pub(super) fn settle(
     } else if !config.directory.is_dir() {
         note(&format!("{} is no folder; nothing is archived until it is", config.directory.display()));
     }
+    if let Some(bytes) = config.missing_reserve() {
+        let (directory, mib) = (config.directory.display(), bytes >> 20);
+        note(&format!(
+            "the disk of {directory} has less than {mib} MiB free; nothing is archived until it has more"
+        ));
+    }
     let is_with_data = |key: &Path| key.starts_with(layout.root());
     if !has_kms && is_with_data(&config.key) && provider_key.is_some_and(|key| !is_with_data(key)) {
         note(&format!("{} opens all archives; move it too, and say --archive-key", config.key.display()));
