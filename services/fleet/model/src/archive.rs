@@ -101,7 +101,7 @@ pub struct CreateFork {
     #[schema(value_type = String, example = "latest")]
     pub point: Point,
     /// As for any new cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     pub replicas: Option<u8>,
 }
 

@@ -146,12 +146,28 @@ pub struct CreateToken {
 }
 
 /// A number without a fraction. JSON Schema counts `2.0` as an integer, and some programs print it so.
-pub(crate) fn whole_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    let Some(number) = Option::<f64>::deserialize(from)? else { return Ok(None) };
-    if number.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(&number) {
-        return Ok(Some(number as u32));
+pub(crate) fn whole_number<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: TryFrom<u32>,
+{
+    Option::<f64>::deserialize(from)?.map(whole).transpose()
+}
+
+/// [`whole_number`] of a field that has to be there.
+pub(crate) fn required_whole_number<'de, D, T>(from: D) -> Result<T, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: TryFrom<u32>,
+{
+    whole(f64::deserialize(from)?)
+}
+
+fn whole<T: TryFrom<u32>, E: serde::de::Error>(number: f64) -> Result<T, E> {
+    if number.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&number) {
+        return Err(E::custom(format!("{number} is not a whole number from 0 to {}", u32::MAX)));
     }
-    Err(serde::de::Error::custom(format!("{number} is not a whole number from 0 to {}", u32::MAX)))
+    T::try_from(number as u32).map_err(|_| E::custom(format!("{number} is too large")))
 }
 
 /// A list of objects. Serde would take a list of a struct's values for the struct, which no description of this API

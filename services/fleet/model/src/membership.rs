@@ -59,6 +59,7 @@ pub struct UpdateCell {
 #[serde(deny_unknown_fields)]
 pub struct ResizeCluster {
     /// 1, 3 or 5.
+    #[serde(deserialize_with = "crate::required_whole_number")]
     #[schema(minimum = 1, maximum = 5)]
     pub replicas: u8,
 }

@@ -40,8 +40,8 @@ pub use context::{
 };
 pub use convert::stored_object;
 pub use custom::{Catalogue, CustomResource, Scale, Schema};
-pub use read::Scan;
 pub use kinds::service_allocation::service_allocations;
+pub use read::Scan;
 pub use registry::{Registry, object};
 pub use resource::Resource;
 pub use strategy::{GarbagePolicy, Moment, NameRule, Strategy, Write};

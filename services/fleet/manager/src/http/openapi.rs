@@ -156,6 +156,7 @@ fn complete(operation: &mut Operation, route: &Route, method: &Method) {
         operation.parameters.iter().flatten().any(|parameter| parameter.parameter_in == ParameterIn::Query);
     let takes_path =
         operation.parameters.iter().flatten().any(|parameter| parameter.parameter_in == ParameterIn::Path);
+    let of_cluster = operation.parameters.iter().flatten().any(|parameter| parameter.name == "cluster");
     let takes_body = operation.request_body.is_some();
     let sees = !matches!(route.need, Need::Nothing | Need::SignedIn | Need::SomeAdmin);
     for (status, applies, description) in [
@@ -173,6 +174,7 @@ fn complete(operation: &mut Operation, route: &Route, method: &Method) {
         ("404", sees || takes_path, "It does not exist, or not for this caller."),
         ("408", takes_body || keyed, "The body did not arrive in time."),
         ("409", keyed, "The first request with this Idempotency-Key is not answered yet."),
+        ("409", of_cluster, "The cluster is in no state for it, such as while it is being deleted."),
         ("413", takes_body || keyed, "A body is at most 64 KiB."),
         ("415", takes_body, "The body is not JSON."),
         ("422", keyed, "The Idempotency-Key was sent with another request; or fields contradict each other."),
