@@ -111,7 +111,7 @@ impl Cluster {
             }
         }
         let found = Api::<K>::namespaced(self.client.clone(), namespace).get_opt(name).await;
-        let found = found.map_err(|error| crate::container::chain(&error))?.map(Arc::new);
+        let found = found.map_err(|error| crate::translate::container::chain(&error))?.map(Arc::new);
         let mut recent = recent.lock();
         if recent.len() >= KEPT {
             recent.clear();
@@ -173,8 +173,9 @@ impl Cluster {
         let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &wanted.namespace);
         let answer =
             accounts.create_token_request(&wanted.service_account, &PostParams::default(), &request).await;
-        let answer =
-            answer.map_err(|error| format!("failed to fetch token: {}", crate::container::chain(&error)))?;
+        let answer = answer.map_err(|error| {
+            format!("failed to fetch token: {}", crate::translate::container::chain(&error))
+        })?;
         let status = answer.status.ok_or("failed to fetch token: the answer has no status")?;
         let token = status.token.filter(|token| !token.is_empty());
         let (Some(token), Some(expires)) = (token, status.expiration_timestamp) else {

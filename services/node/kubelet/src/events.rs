@@ -16,8 +16,8 @@ use kube::{Api, Client};
 use serde_json::json;
 use tokio::sync::mpsc;
 
+use crate::lifecycle::status::seconds;
 use crate::pod::PodExt;
-use crate::status::seconds;
 
 /// Events that may wait for the API server; more are dropped, and counted.
 const QUEUE: usize = 256;

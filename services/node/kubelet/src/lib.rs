@@ -10,31 +10,19 @@
 //! Not here: joining a cluster and certificates (`node-agent`), pod addresses and Services (`node-network`,
 //! `node-proxy`), containerd's process (`node-runtime`), static pods, device plug-ins, eviction for pressure.
 
-mod backoff;
-mod cgroups;
 mod cluster;
 mod config;
-mod container;
-mod env;
 mod events;
-mod execute;
 mod images;
+mod lifecycle;
 mod logs;
-mod memory;
 mod node;
-mod observed;
-mod plan;
 mod pod;
 mod pods;
-mod probing;
-mod qos;
-mod recall;
-mod sandbox;
+mod resources;
 mod server;
 mod shared;
-mod status;
-mod status_writer;
-mod worker;
+mod translate;
 
 use std::collections::HashMap;
 use std::io;
@@ -48,8 +36,8 @@ use node_runtime::{Cri, CriError};
 use node_volumes::Volumes;
 use tokio::sync::{Semaphore, watch};
 
-pub use cgroups::Cgroups;
 pub use config::{Capacity, Config, KUBELET_VERSION, Serving};
+pub use resources::cgroups::Cgroups;
 pub use server::ServerError;
 
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +96,7 @@ impl Kubelet {
             events: events::Events::start(client, config.node_name.clone(), clock, &tasks),
             volumes: Volumes::new(&config.root_dir),
             cgroups,
-            around: sandbox::Surroundings {
+            around: translate::sandbox::Surroundings {
                 logs,
                 cluster_dns: config.cluster_dns.clone(),
                 cluster_domain: config.cluster_domain.clone(),
@@ -164,7 +152,7 @@ impl Kubelet {
         let stopped =
             futures::future::join_all(sandboxes.iter().map(|sandbox| cri.stop_pod_sandbox(&sandbox.id)))
                 .await;
-        let uids = sandboxes.iter().filter_map(|one| one.labels.get(observed::label::POD_UID));
+        let uids = sandboxes.iter().filter_map(|one| one.labels.get(lifecycle::observed::label::POD_UID));
         for uid in uids {
             if let Err(error) = self.shared.volumes.tear_down(uid) {
                 tracing::warn!(uid, %error, "volumes stay mounted");

@@ -22,10 +22,10 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::config::{Capacity, Config, KUBELET_VERSION};
-use crate::container::chain;
 use crate::events::Kind;
+use crate::lifecycle::status::seconds;
 use crate::shared::Shared;
-use crate::status::seconds;
+use crate::translate::container::chain;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 const LOOK_EVERY_UNTIL_READY: Duration = Duration::from_millis(500);

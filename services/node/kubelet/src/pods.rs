@@ -11,11 +11,12 @@ use kube::runtime::{WatchStreamExt, watcher};
 use node_runtime::cri::{ContainerState, PodSandboxState};
 use parking_lot::Mutex;
 
-use crate::container::chain;
-use crate::observed::label;
+use crate::lifecycle::memory::End;
+use crate::lifecycle::observed::label;
+use crate::lifecycle::worker::{Desired, Handle, View, Worker};
 use crate::pod::PodExt;
 use crate::shared::Shared;
-use crate::worker::{Desired, Handle, View, Worker};
+use crate::translate::container::chain;
 
 /// How often the runtime is asked what changed. Own actions look at once; this finds containers that ended alone.
 const RELIST: Duration = Duration::from_secs(1);
@@ -67,6 +68,20 @@ impl Pods {
             .collect();
         all.sort_by(|(a, _), (b, _)| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
         all
+    }
+
+    /// Ends a pod for a reason of the node's. It has begun when this returns; the future waits until the pod is over.
+    pub fn end(&self, uid: &str, end: End) -> impl Future<Output = ()> + Send + use<> {
+        let view = self.table.lock().workers.get(uid).map(|worker| {
+            worker.memory.lock().end.get_or_insert(end);
+            worker.nudge.notify_one();
+            worker.view.clone()
+        });
+        async move {
+            let Some(mut view) = view else { return };
+            // A worker that has finished has left nothing running either.
+            let _ = view.wait_for(|view| matches!(view.status.phase.as_deref(), Some("Succeeded" | "Failed"))).await;
+        }
     }
 
     pub fn is_synced(&self) -> bool {
@@ -239,8 +254,8 @@ impl Pods {
         let now = self.shared.config.clock.now();
         for (pod, view) in self.all() {
             for one in view.seen.running() {
-                let folder = crate::sandbox::log_folder(&self.shared.around.logs, &pod);
-                let path = folder.join(crate::container::log_path(&one.name, one.attempt));
+                let folder = crate::translate::sandbox::log_folder(&self.shared.around.logs, &pod);
+                let path = folder.join(crate::translate::container::log_path(&one.name, one.attempt));
                 match crate::logs::rotate(&path, now) {
                     Ok(true) => {
                         if let Err(error) = self.shared.cri.reopen_container_log(&one.id).await {

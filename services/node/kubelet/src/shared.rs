@@ -8,11 +8,11 @@ use node_runtime::Cri;
 use node_volumes::Volumes;
 use tokio::sync::Semaphore;
 
-use crate::cgroups::Cgroups;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::events::Events;
-use crate::sandbox::Surroundings;
+use crate::resources::cgroups::Cgroups;
+use crate::translate::sandbox::Surroundings;
 
 pub struct Shared {
     pub config: Config,

@@ -36,14 +36,14 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::Serving;
-use crate::container::{chain, log_path};
+use crate::lifecycle::observed::Seen;
+use crate::lifecycle::worker::View;
 use crate::logs::{self, Rest};
-use crate::observed::Seen;
 use crate::pod::PodExt;
 use crate::pods::Pods;
-use crate::sandbox::log_folder;
 use crate::shared::Shared;
-use crate::worker::View;
+use crate::translate::container::{chain, log_path};
+use crate::translate::sandbox::log_folder;
 
 /// Connections at the same time: the API server keeps few, each `kubectl logs -f` and `exec` is one.
 const CONNECTIONS: usize = 1000;

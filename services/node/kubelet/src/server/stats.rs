@@ -7,7 +7,7 @@ use node_runtime::CriError;
 use node_runtime::cri::{ContainerStats, UInt64Value};
 use serde_json::{Value, json};
 
-use crate::observed::label;
+use crate::lifecycle::observed::label;
 use crate::pod::PodExt;
 use crate::pods::Pods;
 use crate::shared::Shared;

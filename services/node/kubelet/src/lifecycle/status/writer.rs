@@ -86,7 +86,7 @@ async fn write(
                     written.send_replace(Some(status));
                 }
                 Err(error) => {
-                    let error = crate::container::chain(&error);
+                    let error = crate::translate::container::chain(&error);
                     tracing::warn!(
                         pod = pod.name(),
                         namespace = pod.namespace(),

@@ -11,7 +11,7 @@ use node_runtime::cri::{
     NamespaceOption, PodSandboxConfig, PodSandboxMetadata, PortMapping, Protocol, SecurityProfile,
 };
 
-use crate::observed::label;
+use crate::lifecycle::observed::label;
 use crate::pod::{PodExt, Role};
 
 /// What sandboxes of a node have in common.

@@ -2,7 +2,7 @@
 //!
 //! Every wake-up (a changed document, a container that ended, a probe's verdict, a timer) leads to the same loop.
 //! What takes long (pulls, hooks, graceful stops) runs beside it and leaves its result in [`Memory`].
-//! Acting is in [`crate::execute`], deciding in [`crate::plan`].
+//! Acting is in [`crate::lifecycle::execute`], deciding in [`crate::lifecycle::plan`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
 use crate::events::Kind;
-use crate::memory::{End, Hook, Memory};
-use crate::observed::{Exited, Observed, look};
-use crate::plan::{self, Action, Plan, is_started};
+use crate::lifecycle::memory::{End, Hook, Memory};
+use crate::lifecycle::observed::{Exited, Observed, look};
+use crate::lifecycle::plan::{self, Action, Plan, is_started};
+use crate::lifecycle::probing::{self, ProbeKind, Whom};
+use crate::lifecycle::recall::{SCHEME, recall};
+use crate::lifecycle::status::writer::StatusWriter;
+use crate::lifecycle::status::{Facts, status};
 use crate::pod::{PodExt, Role};
-use crate::probing::{self, ProbeKind, Whom};
-use crate::recall::{SCHEME, recall};
 use crate::shared::Shared;
-use crate::status::{Facts, status};
-use crate::status_writer::StatusWriter;
 
 /// The longest a worker sleeps: whatever was missed is found then.
 const RESYNC: Duration = Duration::from_secs(60);
@@ -51,6 +51,7 @@ pub struct Handle {
     pub desired: watch::Sender<Desired>,
     pub nudge: Arc<Notify>,
     pub view: watch::Receiver<View>,
+    pub memory: Arc<Mutex<Memory>>,
 }
 
 pub struct Worker {
@@ -84,7 +85,8 @@ impl Worker {
             adopted: false,
             shared,
         };
-        (worker, Handle { desired: desired_to, nudge, view: view_from })
+        let memory = worker.memory.clone();
+        (worker, Handle { desired: desired_to, nudge, view: view_from, memory })
     }
 
     pub async fn run(mut self) {
@@ -147,7 +149,7 @@ impl Worker {
         let mut progress = false;
         for action in &plan.actions {
             tracing::debug!(pod = pod.name(), namespace = pod.namespace(), ?action, "next step");
-            let done = crate::execute::execute(self, pod, &seen, action).await;
+            let done = crate::lifecycle::execute::execute(self, pod, &seen, action).await;
             progress |= done;
             // What comes after a step that failed was planned for a world where it didn't.
             if !done {
@@ -247,7 +249,7 @@ impl Worker {
             nudge.notify_one();
         };
         let shared = self.shared.clone();
-        let field = crate::execute::field(&pod, &whom.container.name);
+        let field = crate::lifecycle::execute::field(&pod, &whom.container.name);
         let fail = move |reason: &str| {
             let message = format!("{} probe failed: {reason}", kind.name());
             shared.events.pod(&pod, field.clone(), Kind::Warning, "Unhealthy", message);
@@ -270,7 +272,7 @@ impl Worker {
             }
         }
         self.shared.cluster.forget_pod(pod.uid());
-        let logs = crate::sandbox::log_folder(&self.shared.around.logs, pod);
+        let logs = crate::translate::sandbox::log_folder(&self.shared.around.logs, pod);
         let (volumes, uid) = (self.shared.volumes.clone(), pod.uid().to_owned());
         let removed = tokio::task::spawn_blocking(move || {
             volumes.remove(&uid)?;
@@ -357,7 +359,7 @@ fn end_if_late(pod: &Pod, memory: &mut Memory, now: Timestamp) {
     let late = plan::deadline(pod).is_some_and(|deadline| deadline <= now);
     if late && memory.end.is_none() && !pod.is_terminal() {
         let message = "Pod was active on the node longer than the specified deadline".to_owned();
-        memory.end = Some(End { reason: "DeadlineExceeded", message });
+        memory.end = Some(End::new("DeadlineExceeded", message));
     }
 }
 

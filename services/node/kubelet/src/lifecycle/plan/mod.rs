@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use crate::memory::{Hook, ImageState, Memory, Trouble, VolumesState};
-use crate::observed::{Exit, Observed, Sandbox, Seen, State};
+use crate::lifecycle::memory::{Hook, ImageState, Memory, Trouble, VolumesState};
+use crate::lifecycle::observed::{Exit, Observed, Sandbox, Seen, State};
 use crate::pod::{PodExt, RestartPolicy, Role, mark};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -147,7 +147,7 @@ fn wind_down(
         running.sort_by_key(place);
         running = running.pop().into_iter().collect();
     }
-    let grace_s = pod.grace_s();
+    let grace_s = pod.grace_s().min(memory.end.as_ref().and_then(|end| end.grace_s).unwrap_or(i64::MAX));
     let since = memory.ending_since.unwrap_or(now);
     for one in &running {
         // Sidecars have what the mains left of the grace.
@@ -460,5 +460,4 @@ fn human(duration: SignedDuration) -> String {
 }
 
 #[cfg(test)]
-#[path = "plan_tests.rs"]
 mod tests;

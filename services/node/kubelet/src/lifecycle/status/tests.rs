@@ -1,8 +1,8 @@
 //! What the cluster is told of a pod.
 
 use super::*;
-use crate::observed::Sandbox;
-use crate::plan::plan;
+use crate::lifecycle::observed::Sandbox;
+use crate::lifecycle::plan::plan;
 use crate::pod::mark;
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ fn case(spec: Value) -> Case {
         pod: serde_json::from_value(pod).unwrap(),
         seen: Observed { sandboxes: vec![sandbox], containers: vec![] },
         memory: Memory {
-            volumes: crate::memory::VolumesState::Ready { refresh_at: None },
+            volumes: crate::lifecycle::memory::VolumesState::Ready { refresh_at: None },
             ..Memory::default()
         },
     }
@@ -116,7 +116,7 @@ fn phases_and_conditions_follow_the_containers() {
 
     case(plain("Always")).exited("main", 1).check("Running | Ready ContainersReady | main:ended(1):false");
     let mut crashing = case(plain("Always")).exited("main", 1);
-    let failing = crate::backoff::Backoff::default().next(at(70)).next(at(80));
+    let failing = crate::lifecycle::backoff::Backoff::default().next(at(70)).next(at(80));
     crashing.memory.restarts.insert("main".into(), failing);
     crashing.check("Running | Ready ContainersReady | main:CrashLoopBackOff:false");
 
@@ -138,10 +138,10 @@ fn probes_and_gates_decide_on_readiness() {
     let spec = json!({ "containers": [{ "name": "main", "readinessProbe": {} }] });
     case(spec.clone()).runs("main").check("Running | Ready ContainersReady | main:running:false");
     let mut probed = case(spec).runs("main");
-    probed
-        .memory
-        .probes
-        .insert("main-0".into(), crate::memory::Probed { readiness: Some(true), ..Default::default() });
+    probed.memory.probes.insert(
+        "main-0".into(),
+        crate::lifecycle::memory::Probed { readiness: Some(true), ..Default::default() },
+    );
     probed.check("Running |  | main:running:true");
 
     let gated = json!({ "readinessGates": [{ "conditionType": "example.org/up" }], "containers": [{ "name": "main" }] });
@@ -223,7 +223,7 @@ fn a_lost_container_ended_for_an_unknown_reason() {
         let mut case =
             case(json!({ "restartPolicy": policy, "containers": [{ "name": "main", "image": "i" }] }));
         case.pod.status = Some(serde_json::from_value(told.clone()).unwrap());
-        crate::recall::recall(&mut case.seen, case.pod.status.as_ref().unwrap(), at(100));
+        crate::lifecycle::recall::recall(&mut case.seen, case.pod.status.as_ref().unwrap(), at(100));
         let status = case.tell();
         let main = &status.container_statuses.as_ref().unwrap()[0];
         let ended = main.state.as_ref().unwrap().terminated.as_ref().expect("an end");
@@ -231,7 +231,7 @@ fn a_lost_container_ended_for_an_unknown_reason() {
         assert_eq!((status.phase.as_deref(), main.restart_count), (Some(phase), 2), "{policy}");
         // The next look, at what was just told, finds the same.
         let mut again = Observed { sandboxes: case.seen.sandboxes.clone(), containers: vec![] };
-        crate::recall::recall(&mut again, &status, at(200));
+        crate::lifecycle::recall::recall(&mut again, &status, at(200));
         assert_eq!(again.containers[0].exit().map(|exit| exit.finished), Some(at(100)), "{policy}");
     }
 }

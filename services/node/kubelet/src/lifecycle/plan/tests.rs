@@ -1,8 +1,8 @@
 //! A pod's life, one look at a time.
 
 use super::*;
-use crate::backoff::Backoff;
-use crate::memory::{End, Probed};
+use crate::lifecycle::backoff::Backoff;
+use crate::lifecycle::memory::{End, Probed};
 use serde_json::{Value, json};
 
 /// The document, what the runtime has, and what the worker remembers.
@@ -101,7 +101,7 @@ impl World {
     /// What the status tells of lost containers is taken for seen.
     fn recalls(mut self) -> World {
         if let Some(told) = &self.pod.status {
-            crate::recall::recall(&mut self.seen, told, at(self.now));
+            crate::lifecycle::recall::recall(&mut self.seen, told, at(self.now));
         }
         self
     }
@@ -279,7 +279,7 @@ fn a_deleted_pod_is_wound_down_in_order() {
     w().exited("main", 0, 0, 95).deleted(20).sandbox_died().check("release");
     w().deleted(20).sandbox_died().remembers(|memory| memory.released = true).check("confirm");
     w().fresh().deleted(0).check("release");
-    let end = End { reason: "DeadlineExceeded", message: String::new() };
+    let end = End::new("DeadlineExceeded", "");
     w().runs("main", 0).remembers(|memory| memory.end = Some(end)).check("stop main-0 30s");
 }
 
@@ -342,7 +342,7 @@ fn what_a_start_needs_is_waited_for() {
             memory.failed_starts.insert("main".into(), failed.clone());
         })
         .check("main:CreateContainerConfigError, @101");
-    let backoff = crate::backoff::Backoff::of(crate::backoff::MOUNTS);
+    let backoff = crate::lifecycle::backoff::Backoff::of(crate::lifecycle::backoff::MOUNTS);
     let volumes = VolumesState::Failed { trouble: trouble("FailedMount", 99, 101), backoff };
     world(one("Always")).fresh().remembers(|memory| memory.volumes = volumes.clone()).check("@101");
     world(one("Always")).fresh().remembers(|memory| memory.volumes = volumes.clone()).at(101).check("mount");

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::PodExt;
-use crate::qos::{self, PodLimits};
+use crate::resources::qos::{self, PodLimits};
 
 #[derive(Debug, Clone)]
 pub struct Cgroups {

@@ -3,6 +3,8 @@
 //! [`status`] is pure. It starts from the status in the document, because conditions of other writers
 //! (the scheduler's, readiness gates') must survive and transitions keep their times.
 
+pub mod writer;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
@@ -10,11 +12,11 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::memory::Memory;
-use crate::observed::{Exit, Observed, Seen, State};
-use crate::plan::{Plan, is_started};
+use crate::lifecycle::memory::Memory;
+use crate::lifecycle::observed::{Exit, Observed, Seen, State};
+use crate::lifecycle::plan::{Plan, is_started};
 use crate::pod::{PodExt, RestartPolicy, Role};
-use crate::qos::qos_class;
+use crate::resources::qos::qos_class;
 
 /// What a status needs to know beside the pod.
 #[derive(Debug, Clone)]
@@ -359,5 +361,4 @@ pub fn seconds(at: Timestamp) -> Timestamp {
 }
 
 #[cfg(test)]
-#[path = "status_tests.rs"]
 mod tests;

@@ -12,10 +12,11 @@ use node_runtime::cri::{
 };
 use node_volumes::Mounted;
 
-use crate::env::expand;
-use crate::observed::label;
+use crate::lifecycle::observed::label;
 use crate::pod::{PodExt, mark};
-use crate::{qos, sandbox};
+use crate::resources::qos;
+use crate::translate::env::expand;
+use crate::translate::sandbox;
 
 /// What one start of a container needs beside the pod's document.
 pub struct Start<'a> {

@@ -230,7 +230,7 @@ async fn get(
     let tcp = dial(host, port).await?;
     let stream: Box<dyn Stream> =
         if https { Box::new(untrusting_tls(tcp, host).await?) } else { Box::new(tcp) };
-    let text = |error: &dyn std::error::Error| crate::container::chain(error);
+    let text = |error: &dyn std::error::Error| crate::translate::container::chain(error);
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| text(&error))?;
     let connection = tokio::spawn(connection);
@@ -284,7 +284,7 @@ async fn untrusting_tls(
         .with_no_client_auth();
     let name = rustls::pki_types::ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    connector.connect(name, tcp).await.map_err(|error| crate::container::chain(&error))
+    connector.connect(name, tcp).await.map_err(|error| crate::translate::container::chain(&error))
 }
 
 /// Probes ask whether somebody answers, not who: a pod's certificate is signed by nobody we know.
@@ -338,7 +338,7 @@ const SERVING: i32 = 1;
 
 async fn ask_grpc(whom: &Whom, grpc: &GRPCAction, timeout: Duration) -> Result<(), String> {
     let host = if whom.ip.contains(':') { format!("[{}]", whom.ip) } else { whom.ip.clone() };
-    let text = |error: &dyn std::error::Error| crate::container::chain(error);
+    let text = |error: &dyn std::error::Error| crate::translate::container::chain(error);
     let endpoint = tonic::transport::Endpoint::try_from(format!("http://{host}:{}", grpc.port));
     let channel = endpoint.map_err(|error| text(&error))?.connect_timeout(timeout).connect().await;
     let channel = channel.map_err(|error| format!("timeout: failed to connect service: {}", text(&error)))?;

@@ -15,18 +15,18 @@ use node_runtime::cri::Image;
 use node_volumes::Sources;
 use node_volumes::downward::Addresses;
 
-use crate::backoff::{Backoff, MOUNTS};
-use crate::container::{self, chain};
-use crate::env::{self, Lookup};
 use crate::events::Kind;
 use crate::images::{self, Presence};
-use crate::memory::{Hook, ImageState, Trouble, VolumesState};
-use crate::observed::{Observed, Sandbox};
-use crate::plan::Action;
+use crate::lifecycle::backoff::{Backoff, MOUNTS};
+use crate::lifecycle::memory::{Hook, ImageState, Trouble, VolumesState};
+use crate::lifecycle::observed::{Observed, Sandbox};
+use crate::lifecycle::plan::Action;
+use crate::lifecycle::probing::{self, Question, Whom};
+use crate::lifecycle::worker::Worker;
 use crate::pod::{PodExt, Role};
-use crate::probing::{self, Question, Whom};
-use crate::sandbox;
-use crate::worker::Worker;
+use crate::translate::container::{self, chain};
+use crate::translate::env::{self, Lookup};
+use crate::translate::sandbox;
 
 /// Content of volumes is looked at this often; upstream's order of magnitude.
 const REFRESH_S: i64 = 60;
@@ -501,7 +501,8 @@ async fn resize(worker: &Worker, pod: &Arc<Pod>, id: &str, name: &str) -> bool {
         return false;
     };
     let shared = &worker.shared;
-    let mut wanted = crate::qos::container_resources(pod, &container, shared.config.capacity.memory_bytes);
+    let mut wanted =
+        crate::resources::qos::container_resources(pod, &container, shared.config.capacity.memory_bytes);
     // Fixed when the process began, and refused by runtimes afterwards.
     wanted.oom_score_adj = 0;
     let pod_level = shared.cgroups.make(pod);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceRequirements;
 
-use crate::backoff::Backoff;
+use crate::lifecycle::backoff::Backoff;
 
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
@@ -91,6 +91,17 @@ pub enum Hook {
 /// Why the node ended a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct End {
-    pub reason: &'static str,
+    pub reason: String,
     pub message: String,
+    /// The most that containers get between the stop signal and the kill; `None`: what the pod asks for.
+    pub grace_s: Option<i64>,
+    /// The pod was in no way at fault: it gets the condition `DisruptionTarget`.
+    pub disruption: bool,
+}
+
+impl End {
+    /// An end with the pod's own grace period, which is no disruption.
+    pub fn new(reason: impl Into<String>, message: impl Into<String>) -> End {
+        End { reason: reason.into(), message: message.into(), grace_s: None, disruption: false }
+    }
 }

@@ -10,7 +10,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, PodStatus};
 
-use crate::observed::{Exit, Observed, Seen, State};
+use crate::lifecycle::observed::{Exit, Observed, Seen, State};
 
 /// Why a container ended whose end nobody saw, in upstream's words.
 const UNKNOWN: &str = "ContainerStatusUnknown";
