@@ -145,7 +145,7 @@ async fn losses(fleet: &mut Fleet) -> Result<()> {
     // The old members come back too, and would be a majority.
     fleet.start_again()?;
     let client = fleet.client()?;
-    // A gateway begins with the routes that it had, so an old member may be asked first, and must refuse.
+    // The gateway's file still names them: a write that they acknowledged would be lost.
     let written =
         async || ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("after")).await.map(|_| true);
     eventually("a write", written).await?;

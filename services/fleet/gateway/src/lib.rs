@@ -73,6 +73,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// milliseconds; without this, the first request after `create` could come in between.
 const ROUTE_PATIENCE: Duration = Duration::from_secs(1);
 
+/// How long a gateway that starts waits for a manager that neither answers nor refuses.
+const MANAGER_PATIENCE: Duration = Duration::from_secs(10);
+
 /// How long one cell may take to accept before the next in line is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -119,7 +122,11 @@ pub async fn run(config: Config, tasks: &Tasks) -> Result<(), GatewayError> {
         let listener = listen(address, nth > 0).map_err(|cause| GatewayError::Listen { address, cause })?;
         listeners.push(listener);
     }
-    tasks.spawn(routes::follow(config, routes.clone()));
+    let asked = CancellationToken::new();
+    tasks.spawn(routes::follow(config, routes.clone(), asked.clone()));
+    // The file is for when the manager is away. It may name replicas that a forced recovery has shut out since, and
+    // until they learn of that they acknowledge writes which are then lost. Clients wait in the backlog meanwhile.
+    let _ = tokio::time::timeout(MANAGER_PATIENCE, asked.cancelled()).await;
     let backends = Backends::default();
     tasks.spawn(backends::watch(routes.clone(), backends.clone()));
     let bounds = Bounds {
@@ -350,6 +357,31 @@ mod tests {
         listen(elsewhere, true).unwrap();
         let taken = listen("127.0.0.1:0".parse().unwrap(), true).unwrap();
         assert!(listen(taken.local_addr().unwrap(), true).is_err(), "a port that is taken is still taken");
+    }
+
+    #[tokio::test]
+    async fn the_table_of_the_last_run_is_not_used_before_the_manager_was_asked() {
+        base_net::tls::install_crypto_provider();
+        let manager = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let ca = base_net::pki::Ca::generate("fleet").unwrap();
+        let config = Config {
+            listen: vec![SocketAddr::from(([127, 0, 0, 1], 0))],
+            manager: manager.local_addr().unwrap(),
+            ca_pem: ca.cert_pem().to_owned(),
+            cert_pem: ca.cert_pem().to_owned(),
+            key_pem: ca.key_pem().to_owned(),
+            state_file: "/nowhere/routes.json".into(),
+        };
+        let tasks = Tasks::new();
+        let mut serving = std::pin::pin!(run(config, &tasks));
+        tokio::select! {
+            biased;
+            _ = &mut serving => panic!("it serves, and the manager has said nothing"),
+            asked = manager.accept() => drop(asked),
+        }
+        let served = tokio::time::timeout(MANAGER_PATIENCE / 2, serving).await;
+        served.expect("a manager that hangs up is not waited for").unwrap();
+        tasks.stop(Duration::from_secs(1)).await;
     }
 
     async fn pair() -> (TcpStream, TcpStream) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use fleet_rpc::WatchRoutesRequest;
 use fleet_rpc::routing_client::RoutingClient;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::Config;
@@ -96,9 +97,10 @@ impl Routes {
     }
 }
 
-/// Keeps the table equal to the manager's, and the file to the table, for ever.
-pub(crate) async fn follow(config: Config, routes: Routes) {
-    tokio::join!(keep_saved(&config.state_file, &routes), keep_current(&config, &routes));
+/// Keeps the table equal to the manager's, and the file to the table, for ever. `asked` is cancelled once the
+/// manager's first table is in place, or the first attempt to get it has failed.
+pub(crate) async fn follow(config: Config, routes: Routes, asked: CancellationToken) {
+    tokio::join!(keep_saved(&config.state_file, &routes), keep_current(&config, &routes, &asked));
 }
 
 async fn keep_saved(path: &Path, routes: &Routes) {
@@ -112,17 +114,22 @@ async fn keep_saved(path: &Path, routes: &Routes) {
     }
 }
 
-async fn keep_current(config: &Config, routes: &Routes) {
+async fn keep_current(config: &Config, routes: &Routes, asked: &CancellationToken) {
     loop {
-        match stream(config, routes).await {
+        match stream(config, routes, asked).await {
             Ok(()) => tracing::info!("the manager ended the stream of routes"),
             Err(error) => tracing::debug!(%error, "no routes from the manager; keeping what there is"),
         }
+        asked.cancel();
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn stream(config: &Config, routes: &Routes) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+async fn stream(
+    config: &Config,
+    routes: &Routes,
+    asked: &CancellationToken,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let tls = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(&config.ca_pem))
         .identity(Identity::from_pem(&config.cert_pem, &config.key_pem))
@@ -147,7 +154,12 @@ async fn stream(config: &Config, routes: &Routes) -> Result<(), Box<dyn std::err
             table.insert(route.server_name.to_ascii_lowercase(), addresses);
         }
         tracing::debug!(routes = table.len(), partial = message.partial, "new routes");
-        if message.partial { routes.update(table) } else { routes.replace(table) }
+        if message.partial {
+            routes.update(table)
+        } else {
+            routes.replace(table)
+        }
+        asked.cancel();
     }
     Ok(())
 }
