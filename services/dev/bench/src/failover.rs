@@ -57,8 +57,15 @@ impl Failover {
         ])
     }
 
-    /// From the kill to each cluster's next acknowledged write, through the gateway. `up` starts the cell again.
+    /// From the kill to each cluster's next acknowledged write, through the gateway. Once with a cell that stays
+    /// dead, and once with one that `up` starts again at once, whose recovery then shares the processors.
     pub async fn killed_leader(&self, binary: &Path) -> Result<Vec<Row>> {
+        let mut rows = self.kill(binary, false).await?;
+        rows.extend(self.kill(binary, true).await?);
+        Ok(rows)
+    }
+
+    async fn kill(&self, binary: &Path, returns: bool) -> Result<Vec<Row>> {
         let (fleet, groups) = (start(binary).await?, self.led_groups);
         let clusters = create(&fleet, "led", groups, FILLING).await?;
         // Their replicas have nowhere to go, so only the leaders move.
@@ -81,10 +88,14 @@ impl Failover {
         }
         let config = fleet.data().join("cells/cell-1/config.json").display().to_string();
         let cell = fleet.children(&config)?.pop().context("cell-1 does not run")?;
+        if !returns {
+            std::fs::remove_file(&config)?;
+        }
         let killed = Instant::now();
         ensure!(std::process::Command::new("kill").args(["-9", &cell.to_string()]).status()?.success());
         let mut pauses = try_join_all(clusters.iter().map(|(api, _)| write(api, killed))).await?;
-        let what = format!("kill -9 of the cell that leads {groups} groups to each one's next write");
+        let fate = if returns { "starts again" } else { "stays dead" };
+        let what = format!("kill -9 of the cell that leads {groups} groups and {fate}, to each one's next write");
         Ok(vec![
             Row::new(format!("{what}, p50"), percentile(&mut pauses, 50), "under 1 s"),
             Row::new(format!("{what}, p99"), percentile(&mut pauses, 99), "under 3 s"),

@@ -119,40 +119,48 @@ impl Assignments {
     }
 
     /// On disk when it returns. Under the cluster's order lock: other clusters do not wait for this one's syncs.
-    pub(crate) fn put(&self, assignment: &Assignment) -> Result<(), AssignmentError> {
+    pub(crate) async fn put(&self, assignment: &Assignment) -> Result<(), AssignmentError> {
         if self.known.lock().get(&assignment.cluster) == Some(assignment) {
             return Ok(());
         }
-        let path = self.path(assignment.cluster);
-        let write = || -> std::io::Result<()> {
+        let written = assignment.clone();
+        self.change(assignment.cluster, move |path| {
             let fresh = path.with_extension("new");
             let mut file = File::create(&fresh)?;
-            file.write_all(&serde_json::to_vec(assignment)?)?;
+            file.write_all(&serde_json::to_vec(&written)?)?;
             file.sync_all()?;
-            fs::rename(&fresh, &path)?;
-            File::open(&self.dir)?.sync_all()
-        };
-        write().map_err(|source| AssignmentError::Io { path: path.clone(), source })?;
+            fs::rename(&fresh, path)
+        })
+        .await?;
         self.known.lock().insert(assignment.cluster, assignment.clone());
         Ok(())
     }
 
-    pub(crate) fn remove(&self, id: TenantId) -> Result<(), AssignmentError> {
-        let path = self.path(id);
+    pub(crate) async fn remove(&self, id: TenantId) -> Result<(), AssignmentError> {
         // On disk as well when it returns: nobody asks again, and one that came back would be an error at every
         // start, since its data is gone.
-        let remove = || fs::remove_file(&path).and_then(|()| File::open(&self.dir)?.sync_all());
-        match remove() {
-            Ok(()) => {}
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(source) => return Err(AssignmentError::Io { path, source }),
-        }
+        self.change(id, |path| match fs::remove_file(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        })
+        .await?;
         self.known.lock().remove(&id);
         Ok(())
     }
 
-    fn path(&self, id: TenantId) -> PathBuf {
-        self.dir.join(format!("{id}.json"))
+    /// Does something to a cluster's file and syncs the folder, on a thread that serves nobody meanwhile.
+    async fn change(
+        &self,
+        id: TenantId,
+        change: impl FnOnce(&Path) -> std::io::Result<()> + Send + 'static,
+    ) -> Result<(), AssignmentError> {
+        let path = self.dir.join(format!("{id}.json"));
+        let (file, dir) = (path.clone(), self.dir.clone());
+        let done =
+            tokio::task::spawn_blocking(move || change(&file).and_then(|()| File::open(dir)?.sync_all()));
+        done.await
+            .unwrap_or_else(|error| Err(error.into()))
+            .map_err(|source| AssignmentError::Io { path, source })
     }
 }
 
@@ -178,24 +186,24 @@ mod tests {
         }
     }
 
-    #[test]
-    fn assignments_survive_a_restart_and_a_half_written_file_does_not_count() {
+    #[tokio::test]
+    async fn assignments_survive_a_restart_and_a_half_written_file_does_not_count() {
         let dir = tempfile::tempdir().unwrap();
         let (kept, removed) = (assignment(), assignment());
         let first = Assignments::open(dir.path()).unwrap();
-        first.put(&kept).unwrap();
-        first.put(&removed).unwrap();
-        first.remove(removed.cluster).unwrap();
-        first.remove(removed.cluster).unwrap();
+        first.put(&kept).await.unwrap();
+        first.put(&removed).await.unwrap();
+        first.remove(removed.cluster).await.unwrap();
+        first.remove(removed.cluster).await.unwrap();
         fs::write(dir.path().join(format!("{}.new", TenantId::generate())), b"{").unwrap();
         assert_eq!(Assignments::open(dir.path()).unwrap().all(), vec![kept]);
     }
 
-    #[test]
-    fn a_damaged_file_is_one_cluster_s_damage() {
+    #[tokio::test]
+    async fn a_damaged_file_is_one_cluster_s_damage() {
         let dir = tempfile::tempdir().unwrap();
         let fine = assignment();
-        Assignments::open(dir.path()).unwrap().put(&fine).unwrap();
+        Assignments::open(dir.path()).unwrap().put(&fine).await.unwrap();
         fs::write(dir.path().join(format!("{}.json", TenantId::generate())), b"{").unwrap();
         assert_eq!(Assignments::open(dir.path()).unwrap().all(), vec![fine]);
     }

@@ -340,7 +340,8 @@ impl Books {
     /// change what old logs replay to.
     async fn commit(&self, ops: Vec<Op>) -> Result<(), WriteError> {
         let (space, at_ms) = (self.group.space(), self.clock.now().as_millisecond());
-        let write = |ops| self.group.write(Command { ops, fence: Some(self.term), at_ms });
+        let write =
+            |ops| self.group.write(Command { ops, fence: Some(self.term), at_ms, ..Command::default() });
         let draining = Key::new(COLLECTION, DRAINING);
         let is_draining = space.get(&draining).is_some() || ops.iter().any(|op| *op.key() == draining);
         match write(ops.clone()).await {

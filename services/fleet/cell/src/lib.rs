@@ -317,7 +317,7 @@ impl Shared {
             }
             // An order that was overtaken on its way is not obeyed any more.
             if assignment.generation > hosted.assignment().generation {
-                self.assignments.put(&assignment)?;
+                self.assignments.put(&assignment).await?;
                 let is_to_hibernate =
                     assignment.hibernated.is_some() && hosted.hibernated_by_person().is_none();
                 membership::introduce(self, &assignment);
@@ -332,7 +332,7 @@ impl Shared {
         let newer = self.assignments.get(id).filter(|known| known.generation > assignment.generation);
         let assignment = newer.unwrap_or(assignment);
         // Written down first: a group without an assignment would never be found again.
-        self.assignments.put(&assignment)?;
+        self.assignments.put(&assignment).await?;
         self.open(assignment).await
     }
 
@@ -367,7 +367,7 @@ impl Shared {
             Ok(()) | Err(store_raft::HostError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
         }
-        self.assignments.remove(id)?;
+        self.assignments.remove(id).await?;
         self.keys.awaited.write().remove(&id);
         self.damaged.write().remove(&id);
         Ok(())

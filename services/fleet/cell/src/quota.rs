@@ -24,7 +24,10 @@ pub(crate) async fn answer(
         keys: request.quota_keys.unwrap_or(before.keys),
     };
     if quota != before {
-        group.write(Command { ops: vec![quota.to_op()], fence: None, at_ms }).await.map_err(refuse)?;
+        group
+            .write(Command { ops: vec![quota.to_op()], at_ms, ..Command::default() })
+            .await
+            .map_err(refuse)?;
     }
     let usage = space.usage();
     let alarms = quota.alarms(usage);

@@ -114,12 +114,14 @@ impl Cell for Orders {
         let assignment =
             request.into_inner().assignment.ok_or_else(|| Status::invalid_argument("no assignment"))?;
         let assignment = parse(assignment)?;
-        if let Some(ca_pem) = self.0.assign_hibernated(&assignment).await.map_err(refuse)? {
-            return Ok(Response::new(AssignClusterResponse { ca_pem }));
-        }
         let cell = self.0.clone();
-        let hosted = to_the_end(async move { cell.assign(assignment).await }).await?;
-        Ok(Response::new(AssignClusterResponse { ca_pem: hosted.plane().pki().ca_pem().to_owned() }))
+        let assigned = to_the_end(async move {
+            match cell.assign_hibernated(&assignment).await? {
+                Some(ca_pem) => Ok(ca_pem),
+                None => Ok(cell.assign(assignment).await?.plane().pki().ca_pem().to_owned()),
+            }
+        });
+        Ok(Response::new(AssignClusterResponse { ca_pem: assigned.await? }))
     }
 
     async fn remove_cluster(

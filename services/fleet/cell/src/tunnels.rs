@@ -178,7 +178,7 @@ mod tests {
     use store_mvcc::{Command, Expect, Limits, Op, Value};
 
     async fn write(group: &Group, ops: Vec<Op>) {
-        group.write(Command { ops, fence: None, at_ms: 1 }).await.unwrap();
+        group.write(Command { ops, at_ms: 1, ..Command::default() }).await.unwrap();
     }
     fn put(name: &str) -> Op {
         let value = Value { body: "{}".into(), stamp: Default::default() };

@@ -68,7 +68,9 @@ impl World {
                 Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false }
             }
         };
-        self.space.apply(Term(1), &Command { ops: vec![op], fence: None, at_ms: self.now_ms }).unwrap();
+        self.space
+            .apply(Term(1), &Command { ops: vec![op], at_ms: self.now_ms, ..Command::default() })
+            .unwrap();
     }
 
     fn put(&mut self, name: &str, body: &str) {

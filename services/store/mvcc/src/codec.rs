@@ -22,6 +22,9 @@ use crate::{Limits, Mark, Memo, Space};
 const COMMAND_FORMAT: u8 = 1;
 const IMAGE_FORMAT: u8 = 1;
 
+const FENCED: u8 = 1;
+const LEADS_TO_DELETE: u8 = 2;
+
 const PUT: u8 = 0;
 const PUT_SHARED: u8 = 1;
 const DELETE: u8 = 2;
@@ -37,12 +40,10 @@ impl Command {
         let mut to = Writer::with_capacity(32 + estimate);
         to.byte(COMMAND_FORMAT);
         to.signed(self.at_ms);
-        match self.fence {
-            None => to.byte(0),
-            Some(Term(term)) => {
-                to.byte(1);
-                to.number(term);
-            }
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        to.byte(flag(self.fence.is_some(), FENCED) | flag(self.leads_to_delete, LEADS_TO_DELETE));
+        if let Some(Term(term)) = self.fence {
+            to.number(term);
         }
         to.number(self.ops.len() as u64);
         for op in &self.ops {
@@ -56,18 +57,18 @@ impl Command {
         let mut from = Reader::new(from);
         from.version(COMMAND_FORMAT)?;
         let at_ms = from.signed()?;
-        let fence = match from.byte()? {
-            0 => None,
-            1 => Some(Term(from.number()?)),
-            _ => return Err(from.invalid("fence")),
-        };
+        let flags = from.byte()?;
+        if flags & !(FENCED | LEADS_TO_DELETE) != 0 {
+            return Err(from.invalid("flags of a command"));
+        }
+        let fence = if flags & FENCED == 0 { None } else { Some(Term(from.number()?)) };
         let count = from.count(4)?;
         let mut ops = Vec::with_capacity(count);
         for _ in 0..count {
             ops.push(read_op(&mut from)?);
         }
         from.end()?;
-        Ok(Command { ops, fence, at_ms })
+        Ok(Command { ops, fence, at_ms, leads_to_delete: flags & LEADS_TO_DELETE != 0 })
     }
 }
 

@@ -39,6 +39,7 @@ impl fmt::Debug for Memo {
 pub struct Mark(AtomicU64);
 
 impl Mark {
+    #[inline]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

@@ -137,7 +137,7 @@ mod tests {
         let value = Value { body: format!("{number:1000}").into(), stamp: "s".into() };
         let key = Key::new("things", number.to_string());
         let op = Op::Put { key, value, expect, expires_at_ms: None, shared: false };
-        space.apply(Term(1), &Command { ops: vec![op], fence: None, at_ms: 0 }).unwrap();
+        space.apply(Term(1), &Command { ops: vec![op], ..Command::default() }).unwrap();
     }
 
     #[test]

@@ -105,7 +105,7 @@ fn command(changes: &[Change], expects: &[Expect]) -> Command {
             None => Op::Delete { key, expect: *expect },
         }
     });
-    Command { ops: ops.collect(), fence: None, at_ms: 7 }
+    Command { ops: ops.collect(), at_ms: 7, ..Command::default() }
 }
 
 fn content(space: &Space, collection: usize, at: Option<u64>) -> Option<BTreeMap<(usize, String), Held>> {

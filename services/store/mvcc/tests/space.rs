@@ -16,7 +16,7 @@ fn put(space: &Space, collection: &str, name: &str, body: &str, at_ms: i64) -> R
         expires_at_ms: None,
         shared: false,
     };
-    let command = Command { ops: vec![op], fence: None, at_ms };
+    let command = Command { ops: vec![op], at_ms, ..Command::default() };
     space.apply(Term(1), &command).expect("nothing is expected")[0].revision
 }
 
@@ -52,7 +52,7 @@ fn a_range_is_a_prefix_and_a_place_to_go_on_from() {
 fn a_full_key_space_can_still_be_cleaned_up() {
     let space = space(Limits { quota_bytes: 100_000, ..Limits::default() });
     let name = |number: usize| format!("default/web-{number}");
-    let write = |op: Op| space.apply(Term(1), &Command { ops: vec![op], fence: None, at_ms: 0 });
+    let write = |op: Op| space.apply(Term(1), &Command { ops: vec![op], ..Command::default() });
     let put = |name: String, bytes: usize| {
         let value = Value { body: "x".repeat(bytes).into(), stamp: "".into() };
         let key = Key::new("pods", name);
@@ -104,7 +104,7 @@ fn a_tenants_own_quota_raises_alarms_and_lets_deletes_through() {
     ];
     let mut space = Space::new(Limits::default());
     for (row, (ops, expected, alarms)) in rows.into_iter().enumerate() {
-        let outcome = match space.apply(Term(1), &Command { ops, fence: None, at_ms: 0 }) {
+        let outcome = match space.apply(Term(1), &Command { ops, ..Command::default() }) {
             Ok(_) => "done",
             Err(Rejected::OverKeyQuota { .. }) => "too many",
             Err(Rejected::OverQuota { .. }) => "too large",
@@ -212,7 +212,7 @@ fn shared_bodies_are_held_once_and_stay_so_through_an_image() {
             let value = Value { body: body.clone().into(), stamp: format!("uid {tenant}").into() };
             let key = Key::new("clusterroles", "admin");
             let op = Op::Put { key, value, expect: Expect::Absent, expires_at_ms: None, shared: true };
-            space.apply(Term(1), &Command { ops: vec![op], fence: None, at_ms: 0 }).expect("it is absent");
+            space.apply(Term(1), &Command { ops: vec![op], ..Command::default() }).expect("it is absent");
             space
         })
         .collect();

@@ -135,7 +135,7 @@ fn bootstrap() -> Command {
         expires_at_ms: None,
         shared: true,
     });
-    Command { ops: ops.collect(), fence: None, at_ms: 0 }
+    Command { ops: ops.collect(), ..Command::default() }
 }
 
 fn create(name: &str, bytes: usize) -> Command {
@@ -147,7 +147,7 @@ fn create(name: &str, bytes: usize) -> Command {
         expires_at_ms: None,
         shared: false,
     };
-    Command { ops: vec![op], fence: None, at_ms: 0 }
+    Command { ops: vec![op], ..Command::default() }
 }
 
 fn resident_kib() -> u64 {

@@ -22,10 +22,12 @@ use crate::types::{
 
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
+/// Only read: deflating a first command took longer than all the rest of making a replica.
 const COMMAND_DEFLATED: u8 = 2;
 const MEMBERSHIP: u8 = 3;
 /// On disk only: any of the others, sealed.
 const SEALED: u8 = 4;
+const COMMAND_LZ4: u8 = 5;
 
 const VOTE_FORMAT: u8 = 1;
 const MEMBERSHIP_FORMAT: u8 = 1;
@@ -40,8 +42,9 @@ pub(crate) fn encode_command(command: &Command) -> Bytes {
     let plain = command.encode();
     if plain.len() >= COMPRESS_FROM {
         let mut to = Writer::with_capacity(plain.len() / 4);
-        to.byte(COMMAND_DEFLATED);
-        deflate(&mut to, &plain);
+        to.byte(COMMAND_LZ4);
+        to.number(plain.len() as u64);
+        to.raw(&lz4_flex::compress(&plain));
         return to.finish().into();
     }
     let mut to = Writer::with_capacity(plain.len() + 1);
@@ -73,6 +76,11 @@ pub(crate) fn decode_entry(at: Position, body: &[u8]) -> Result<Entry, DecodeErr
         }
         COMMAND => normal(Command::decode(from.take(from.left())?)?),
         COMMAND_DEFLATED => normal(Command::decode(&inflate(&mut from)?)?),
+        // With its bytes, so that it goes to a peer or into the log without being compressed again.
+        COMMAND_LZ4 => Payload::Normal(Proposal {
+            command: Arc::new(Command::decode(&decompress(&mut from)?)?),
+            encoded: Bytes::copy_from_slice(body),
+        }),
         MEMBERSHIP => {
             let membership = read_membership(&mut from)?;
             from.end()?;
@@ -117,6 +125,18 @@ pub(crate) fn decode_record(seal: Option<&Seal>, record: Record) -> Result<Entry
 
 fn normal(command: Command) -> Payload {
     Payload::Normal(Proposal { command: Arc::new(command), encoded: Bytes::new() })
+}
+
+/// A length and an LZ4 block; takes all that is left.
+fn decompress(from: &mut Reader<'_>) -> Result<Vec<u8>, DecodeError> {
+    let length = from.number()?;
+    let packed = from.take(from.left())?;
+    // LZ4 shrinks 255-fold at best.
+    if length > LARGEST.min(packed.len().saturating_mul(255)) as u64 {
+        return Err(from.invalid("an entry that would fill the memory"));
+    }
+    let plain = lz4_flex::decompress(packed, length as usize).ok();
+    plain.filter(|plain| plain.len() as u64 == length).ok_or_else(|| from.invalid("a compressed entry"))
 }
 
 /// Appends the length of `plain` and its compressed form.
@@ -243,7 +263,7 @@ mod tests {
         let value = Value { body: "body ".repeat(bytes / 5).into(), stamp: "stamp".into() };
         let key = Key::new("pods", "default/web");
         let op = Op::Put { key, value, expect: Expect::Absent, expires_at_ms: Some(7), shared: true };
-        Command { ops: vec![op], fence: None, at_ms: -1 }
+        Command { ops: vec![op], at_ms: -1, ..Command::default() }
     }
 
     fn membership() -> Membership {
@@ -259,6 +279,7 @@ mod tests {
             Payload::Blank,
             normal(Command::default()),
             normal(command(100)),
+            normal(Command { leads_to_delete: true, ..command(100) }),
             normal(command(300_000)),
             Payload::Membership(membership()),
             Payload::Membership(Membership::default()),
@@ -277,6 +298,15 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_deflated_command_of_an_older_log_is_read() {
+        let mut to = Writer::default();
+        to.byte(COMMAND_DEFLATED);
+        deflate(&mut to, &command(20_000).encode());
+        let entry = decode_entry(Position::default(), &to.finish()).expect("it was written so");
+        assert!(matches!(entry.payload, Payload::Normal(found) if *found.command == command(20_000)));
     }
 
     #[test]

@@ -7,7 +7,6 @@
 //!
 //! Not here: whether a leader is gone (`peers`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
@@ -15,7 +14,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use store_log::Position;
 
-use crate::member::{Member, Raft, Use};
+use crate::member::{Member, Raft};
 use crate::membership::MembershipError;
 use crate::reconfigure::{matched, unavailable, until};
 use crate::transport::Standing;
@@ -33,8 +32,9 @@ const TRANSFER_PATIENCE: Duration = Duration::from_millis(500);
 
 impl Member {
     /// Stands for election when it is this replica's turn, unless somebody leads by then.
-    pub(crate) async fn campaign(self: Arc<Self>, using: Use) {
+    pub(crate) async fn campaign(&self) {
         let Ok(_once) = self.campaigning.try_lock() else { return };
+        let Some(using) = self.use_if(|| true) else { return };
         let (raft, tenant) = (&using.0.raft, self.tenant());
         let Some(rank) = self.rank(raft) else { return };
         let before = raft.metrics().borrow_watched().vote;

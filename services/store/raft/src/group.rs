@@ -159,7 +159,7 @@ impl Group {
             .iter()
             .map(|entry| Op::Delete { key: entry.key.clone(), expect: Expect::At(entry.modified) })
             .collect();
-        let command = Command { ops, fence: Some(term), at_ms: now_ms };
+        let command = Command { ops, fence: Some(term), at_ms: now_ms, ..Command::default() };
         match self.write(command).await {
             Ok(applied) => Ok(applied.len()),
             // Changed under our eyes: the next round looks again.

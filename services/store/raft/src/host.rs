@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use store_log::{Change, Failure, Files, Log, LogConfig, OsFiles, Position, Stats, Urgency};
 use store_mvcc::{Command, Limits};
 use tokio::sync::{OnceCell, Semaphore, watch};
-use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoints;
 use crate::election::ELECTIONS_AT_ONCE;
@@ -28,7 +27,7 @@ use crate::replica::{Replica, group_of, tenant_of};
 use crate::seal::Vault;
 use crate::transport::Transport;
 use crate::types::{Membership, Payload, Proposal, Seat, Vote};
-use crate::{Group, HostError, WriteError, codec, note};
+use crate::{Group, HostError, WriteError, codec, note, tend};
 
 /// What a host needs to know.
 #[derive(Clone, Debug)]
@@ -67,8 +66,6 @@ impl HostConfig {
 
 /// Between two looks for groups to put to rest.
 const REST_ROUND: Duration = Duration::from_millis(500);
-/// Between two looks at who leads the groups that have peers.
-const TEND_ROUND: Duration = Duration::from_millis(50);
 /// The replica that makes a new group; the only one, if it has no peers.
 const FIRST_REPLICA: u64 = 1;
 const FIRST_TERM: u64 = 1;
@@ -158,8 +155,8 @@ impl Host {
         }
         tokio::spawn(upkeep::run(Arc::downgrade(&host)));
         tokio::spawn(rest_round(Arc::downgrade(&host)));
-        if host.config.transport.is_some() {
-            tokio::spawn(tend_round(Arc::downgrade(&host)));
+        if let Some(transport) = host.config.transport.clone() {
+            tokio::spawn(tend::run(Arc::downgrade(&host), host.common.awake.clone(), transport));
         }
         tokio::spawn(resign_on_failure(Arc::downgrade(&host), host.log.failure()));
         Ok(host)
@@ -498,20 +495,6 @@ async fn resign_on_failure(host: Weak<Host>, mut failure: watch::Receiver<Option
     host.members().iter().for_each(|member| member.resign());
 }
 
-/// Looks after the leaders of groups with peers, as long as the host lives.
-async fn tend_round(host: Weak<Host>) {
-    let mut rounds = tokio::time::interval(TEND_ROUND);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        rounds.tick().await;
-        let Some(host) = host.upgrade() else { return };
-        let now = Instant::now();
-        for member in host.awake_members() {
-            member.tend(now);
-        }
-    }
-}
-
 /// No timers in groups: cells watch each other, and a group that is alone needs no watching. Checkpoints are
 /// ours to trigger, since openraft counts entries and we count bytes.
 fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
@@ -528,7 +511,6 @@ fn raft_configs(entries_kept: u64) -> Result<RaftConfigs, HostError> {
             election_timeout_min: 450,
             // Also the time for which a follower refuses to vote against a leader it has heard.
             election_timeout_max: 500,
-            backoff: "20ms 50ms 100ms ...500ms".to_owned(),
             snapshot_policy: SnapshotPolicy::Never,
             // Purging is ours as well (`shorten_log`): openraft's own would take back a longer one that is pending.
             max_in_snapshot_log_to_keep: u64::MAX,

@@ -37,6 +37,7 @@ mod replica;
 mod route;
 mod seal;
 mod storage;
+mod tend;
 mod transport;
 mod types;
 mod vault;

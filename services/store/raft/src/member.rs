@@ -3,7 +3,7 @@
 //! An open Raft costs tasks and rings of some hundred KiB, so it is opened by the first write and closed
 //! when nothing was written for a while; state, leadership and watches do not notice. A replica that is a
 //! majority by itself needs no Raft to know that it leads and that what is durable is committed; one with
-//! peers keeps its Raft open, looks after its leader ([`Member::tend`]), and tells who leads from what Raft
+//! peers keeps its Raft open, looks after its leader (`tend`), and tells who leads from what Raft
 //! says.
 //!
 //! Clients' reads and writes, and what other replicas ask, are in `route`.
@@ -23,11 +23,12 @@ use tokio::time::Instant;
 use crate::membership::Directory;
 use crate::message::{Address, Request, Response};
 use crate::network::Network;
-use crate::peers::{Beliefs, Reign, Step, View};
+use crate::peers::{Beliefs, Reign, View};
 use crate::reconfigure::until;
 use crate::replica::Replica;
 use crate::route::{ReadGate, Receiving};
 use crate::storage::{self, LogStore, Machine};
+use crate::tend::Awake;
 use crate::transport::{Standing, Transport};
 use crate::types::{ReplicaId, Types};
 use crate::{HostError, WriteError};
@@ -37,8 +38,7 @@ const RETRY_AFTER_MS: u64 = 1000;
 /// Index of a group's first command: a membership and a leader's blank entry come before it.
 pub(crate) const FIRST_COMMAND: u64 = 2;
 /// Before Raft is asked again, or opened again after it has failed.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-const PROBE_PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) type Raft = openraft::Raft<Types, Machine>;
 
@@ -49,27 +49,6 @@ pub(crate) struct RaftConfigs {
     /// It does not: followers may hold entries of its term that were not on its own disk yet.
     pub(crate) among_peers: Arc<openraft::Config>,
     pub(crate) entries_kept: u64,
-}
-
-/// Groups whose Raft is open: what the host's rounds look at, so that those at rest cost them nothing. Counted,
-/// since a member that closes may overlap with its successor.
-#[derive(Default)]
-pub(crate) struct Awake(parking_lot::Mutex<HashMap<TenantId, u32>>);
-
-impl Awake {
-    pub(crate) fn tenants(&self) -> Vec<TenantId> {
-        self.0.lock().keys().copied().collect()
-    }
-    fn wakes(&self, tenant: TenantId) {
-        *self.0.lock().entry(tenant).or_default() += 1;
-    }
-    fn rests(&self, tenant: TenantId) {
-        let mut awake = self.0.lock();
-        match awake.get_mut(&tenant) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => drop(awake.remove(&tenant)),
-        }
-    }
 }
 
 /// What a host's members have in common.
@@ -121,7 +100,7 @@ pub(crate) struct Open {
     /// See [`crate::HostConfig::entries_kept`].
     entries_kept: u64,
     users: AtomicUsize,
-    started: Instant,
+    pub(crate) started: Instant,
     /// Milliseconds after `started`.
     used_at_ms: AtomicU64,
     pub(crate) writes: AtomicU64,
@@ -236,6 +215,7 @@ impl Member {
             beliefs: self.beliefs.clone(),
             me: self.replica.id,
             directory: self.directory.clone(),
+            awake: self.awake.clone(),
             acknowledged: HashMap::new(),
         };
         // Taken only once: after a second opening the group may have had other leaders.
@@ -245,14 +225,6 @@ impl Member {
         let raft = Raft::new(self.replica.id, config, network, store, machine)
             .await
             .map_err(|fatal| unavailable(fatal.to_string()))?;
-        if self.transport.is_some() {
-            tokio::spawn(follow_leadership(
-                raft.clone(),
-                generation,
-                self.replica.clone(),
-                self.leadership.clone(),
-            ));
-        }
         let open = Arc::new(Open {
             raft,
             entries_kept: configs.entries_kept,
@@ -264,6 +236,15 @@ impl Member {
         let using = Use::new(&open);
         self.awake.wakes(self.tenant());
         *self.open.write() = Some(open);
+        if self.transport.is_some() {
+            tokio::spawn(follow_leadership(
+                using.0.raft.clone(),
+                generation,
+                self.replica.clone(),
+                self.leadership.clone(),
+                self.awake.clone(),
+            ));
+        }
         Ok(using)
     }
 
@@ -290,7 +271,7 @@ impl Member {
             let tired = since >= idle || open.writes.load(Ordering::Relaxed) >= writes;
             // Only new users come through the slot, and the slot is ours.
             let unused = open.users.load(Ordering::Acquire) == 0;
-            if !(tired && unused && self.replica.is_sole_voter()) {
+            if !(tired && unused && self.replica.is_sole_voter() && self.leadership.borrow().is_some()) {
                 return true;
             }
             slot.take()
@@ -299,47 +280,25 @@ impl Member {
         false
     }
 
-    /// Looks after the leader of a group with peers, and after the log; called several times a second.
-    pub(crate) fn tend(self: &Arc<Self>, now: Instant) {
-        let using = match &*self.open.read() {
-            Some(open) => Use::new(open),
-            None => return,
-        };
-        // A storage error ends Raft, even one that passes, as a snapshot does that finds the disk full.
-        if using.0.raft.metrics().borrow_watched().running_state.is_err() {
-            if now >= using.0.started + RETRY_PAUSE {
-                self.discard(&using.0);
-                let member = self.clone();
-                tokio::spawn(async move { member.open().await.map(drop) });
-            }
-            return;
-        }
-        if self.replica.checkpoint_is_due() {
-            tokio::spawn(checkpoint_aside(self.replica.clone(), Use::new(&using.0)));
-        }
-        let leads = self.leadership.borrow().is_some();
-        if (leads && self.replica.is_sole_voter()) || self.is_ousted() {
-            return;
-        }
-        if leads {
-            self.settle(&using.0.raft);
-        }
-        self.give_up_overdue(now);
-        let view = self.view(&using.0.raft);
-        match self.beliefs.step(view, now) {
-            Step::Nothing => {}
-            Step::Campaign => drop(tokio::spawn(self.clone().campaign(using))),
-            Step::Probe => {
-                let member = self.clone();
-                tokio::spawn(async move {
-                    if let Some((_, leader)) = view.leader {
-                        let asked = member.ask(leader, Request::ReadIndex);
-                        // What it says is noted by `ask`; a late answer is none.
-                        let _ = tokio::time::timeout(PROBE_PATIENCE, asked).await;
-                    }
-                });
-            }
-        }
+    /// Raft if it is open; it may be closed under whoever looks.
+    pub(crate) fn peek(&self) -> Option<Arc<Open>> {
+        self.open.read().clone()
+    }
+
+    /// Raft if it is open and `needed`, which is asked only then.
+    pub(crate) fn use_if(&self, needed: impl FnOnce() -> bool) -> Option<Use> {
+        self.open.read().as_ref().filter(|_| needed()).map(Use::new)
+    }
+
+    /// Has the host's next round look at this group.
+    pub(crate) fn stir(&self) {
+        self.awake.stir(self.tenant());
+    }
+
+    /// Notes that a leader leads no more, and sees to an election.
+    pub(crate) fn depose(&self, reign: Reign) {
+        self.beliefs.depose(reign);
+        self.stir();
     }
 
     /// The group as it looks from here.
@@ -390,9 +349,9 @@ impl Member {
         if let Some(reign) = reign {
             match &answer {
                 Response::ReadAt { .. } | Response::Written { .. } => self.beliefs.heard(reign),
-                Response::NotLeader => self.beliefs.depose(reign),
+                Response::NotLeader => self.depose(reign),
                 // It could not even look: the group is not there, or cannot be opened.
-                Response::Failed { .. } if is_question => self.beliefs.depose(reign),
+                Response::Failed { .. } if is_question => self.depose(reign),
                 _ => {}
             }
         }
@@ -401,7 +360,7 @@ impl Member {
 
     /// The leader, in the newest term this replica has seen.
     pub(crate) fn reign(&self) -> Option<Reign> {
-        let open = self.open.read().clone()?;
+        let open = self.peek()?;
         self.view(&open.raft).leader
     }
 
@@ -424,7 +383,7 @@ impl Member {
 
     /// Asks a peer that is there to lead in this replica's place, if it leads.
     async fn hand_over(&self) {
-        let Some(open) = self.open.read().clone() else { return };
+        let Some(open) = self.peek() else { return };
         // In vain is no harm: the others will find the cell gone.
         let _ = self.transfer(&open.raft, None).await;
     }
@@ -480,6 +439,7 @@ async fn follow_leadership(
     generation: u64,
     replica: Arc<Replica>,
     leadership: watch::Sender<Option<Term>>,
+    awake: Arc<Awake>,
 ) {
     let mut metrics = raft.metrics();
     loop {
@@ -494,6 +454,7 @@ async fn follow_leadership(
             let said = if running { leads } else { None };
             leadership.send_if_modified(|term| std::mem::replace(term, said) != said);
         }
+        awake.stir(replica.tenant);
         if !running || metrics.changed().await.is_err() {
             break;
         }

@@ -109,7 +109,11 @@ impl Directory {
     }
 
     pub(crate) fn forget(&self, tenant: TenantId) {
-        self.rosters.write().remove(&tenant);
+        let mut rosters = self.rosters.write();
+        rosters.remove(&tenant);
+        let left = rosters.len();
+        rosters.shrink_to(2 * left);
+        drop(rosters);
         self.ousted.write().remove(&tenant);
     }
 }

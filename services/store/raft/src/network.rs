@@ -13,7 +13,7 @@ use base_ids::{CellId, TenantId};
 use bytes::Bytes;
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -24,7 +24,8 @@ use crate::membership::Directory;
 use crate::message::{Address, Request, Response};
 use crate::peers::Beliefs;
 use crate::storage::Parcel;
-use crate::transport::{Transport, TransportError};
+use crate::tend::Awake;
+use crate::transport::{Standing, Transport, TransportError};
 use crate::types::{ReplicaId, Seat, Types};
 
 /// A replica that appends to a disk that is busy gets this long; asking again sooner would only add to it.
@@ -34,6 +35,12 @@ const PART_PATIENCE: Duration = Duration::from_secs(10);
 const INSTALL_PATIENCE: Duration = Duration::from_secs(120);
 /// A part of a snapshot. Small beside what a connection may have in flight, so that others get their turn.
 const PART_BYTES: usize = 512 << 10;
+/// Between tries to reach a replica whose cell is there: doubling from the one to the other.
+const FIRST_BACKOFF: Duration = Duration::from_millis(20);
+const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
+/// The same while its cell is down, whose return ends the wait (`tend`). Every try reads entries from the disk, and a
+/// dead cell is tried by thousands of groups.
+const DOWN_BACKOFF: Duration = Duration::from_secs(3);
 
 /// Makes the links of one group.
 pub(crate) struct Network {
@@ -42,6 +49,7 @@ pub(crate) struct Network {
     pub(crate) beliefs: Arc<Beliefs>,
     pub(crate) me: ReplicaId,
     pub(crate) directory: Arc<Directory>,
+    pub(crate) awake: Arc<Awake>,
     pub(crate) acknowledged: HashMap<ReplicaId, Acknowledged>,
 }
 
@@ -49,6 +57,7 @@ pub(crate) struct Network {
 type Acknowledged = Arc<parking_lot::Mutex<(u64, u64)>>;
 
 /// The way to one replica elsewhere.
+#[derive(Clone)]
 pub(crate) struct Link {
     tenant: TenantId,
     cell: CellId,
@@ -56,6 +65,7 @@ pub(crate) struct Link {
     beliefs: Arc<Beliefs>,
     address: Address,
     directory: Arc<Directory>,
+    awake: Arc<Awake>,
     acknowledged: Acknowledged,
 }
 
@@ -130,6 +140,7 @@ impl RaftNetworkFactory<Types> for Network {
             beliefs: self.beliefs.clone(),
             address: Address { from: self.me, to: target },
             directory: self.directory.clone(),
+            awake: self.awake.clone(),
             acknowledged: self.acknowledged.entry(target).or_default().clone(),
         }
     }
@@ -137,6 +148,20 @@ impl RaftNetworkFactory<Types> for Network {
 
 impl RaftNetworkV2<Types> for Link {
     type SnapshotData = Parcel;
+
+    fn backoff(&self) -> Option<Backoff> {
+        let (link, mut next) = (self.clone(), FIRST_BACKOFF);
+        Some(Backoff::new(std::iter::repeat_with(move || {
+            if link.transport.as_ref().is_some_and(|cells| cells.standing(link.cell) == Standing::Down) {
+                link.beliefs.absent.lock().insert(link.address.to, link.cell);
+                link.awake.stir(link.tenant);
+                return DOWN_BACKOFF;
+            }
+            let wait = next;
+            next = LONGEST_BACKOFF.min(2 * wait);
+            wait
+        })))
+    }
 
     async fn append_entries(
         &mut self,

@@ -2,12 +2,14 @@
 //!
 //! Groups send no heartbeats: cells watch one another ([`crate::Transport::standing`]), and a group's leader
 //! is taken to be there as long as its cell is, in the same run of its process. [`Beliefs::step`] is asked
-//! several times a second and decides from what was seen; it reads no clock and sends nothing.
+//! when something has changed (`tend`) and decides from what was seen; it reads no clock and sends nothing.
 //!
 //! Not here: voting, which is openraft's, and carrying out what is decided (`member`).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base_ids::CellId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -32,6 +34,8 @@ pub(crate) struct Beliefs {
     salt: u32,
     /// Pre-votes that were not granted in this campaign; Raft does not say when one is lost.
     pub(crate) refusals: tokio::sync::watch::Sender<usize>,
+    /// Replicas that a leader has stopped sending to, since their cells are down.
+    pub(crate) absent: Mutex<BTreeMap<ReplicaId, CellId>>,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +65,10 @@ pub(crate) struct View {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
+    /// Until the view changes, or the leader is deposed.
     Nothing,
+    /// Something will be due in a moment.
+    Wait,
     /// Ask the leader whether it is one.
     Probe,
     /// Stand for election, asking first whether anybody would vote for it.
@@ -70,7 +77,7 @@ pub(crate) enum Step {
 
 impl Beliefs {
     pub(crate) fn new(salt: u32) -> Beliefs {
-        Beliefs { state: Mutex::default(), salt, refusals: Default::default() }
+        Beliefs { state: Mutex::default(), salt, refusals: Default::default(), absent: Mutex::default() }
     }
 
     pub(crate) fn step(&self, view: View, now: Instant) -> Step {
@@ -82,7 +89,7 @@ impl Beliefs {
                 return Step::Nothing;
             }
             if state.next_probe.is_some_and(|at| now < at) {
-                return Step::Nothing;
+                return Step::Wait;
             }
             state.next_probe = Some(now + PROBE_EVERY);
             return Step::Probe;
@@ -91,12 +98,13 @@ impl Beliefs {
             return Step::Nothing;
         }
         match state.next_campaign {
-            None => {
+            // Where none was heard, one may be about to be; the loss of one that was needs no second look.
+            None if view.leader.is_none() || state.heard != view.leader => {
                 state.next_campaign = Some(now + self.jitter(state.tries));
-                Step::Nothing
+                Step::Wait
             }
-            Some(at) if now < at => Step::Nothing,
-            Some(_) => {
+            Some(at) if now < at => Step::Wait,
+            _ => {
                 state.tries = state.tries.wrapping_add(1);
                 let pause = Duration::from_millis(CAMPAIGN_EVERY_MS) + self.jitter(state.tries);
                 state.next_campaign = Some(now + pause);
@@ -168,7 +176,7 @@ mod tests {
     /// What is done within a second of looking every 50 ms.
     fn within_a_second(beliefs: &Beliefs, view: View, from: Instant) -> Vec<Step> {
         let steps = (0..20).map(|tick| beliefs.step(view, from + Duration::from_millis(50 * tick)));
-        let mut steps: Vec<Step> = steps.filter(|step| *step != Step::Nothing).collect();
+        let mut steps: Vec<Step> = steps.filter(|step| !matches!(step, Step::Nothing | Step::Wait)).collect();
         steps.dedup();
         steps
     }
@@ -202,6 +210,16 @@ mod tests {
         assert!(!beliefs.trusts_leader(&view(other, REBORN)));
         beliefs.heard((6, 2));
         assert!(!beliefs.is_deposed());
+    }
+
+    #[test]
+    fn a_group_is_left_unvisited_only_with_a_leader_that_was_heard() {
+        let (beliefs, now) = (Beliefs::new(1), Instant::now());
+        let twice = |standing| [(); 2].map(|()| beliefs.step(view(Some((3, 2)), standing), now));
+        assert_eq!(twice(UP), [Step::Probe, Step::Wait]);
+        beliefs.heard((3, 2));
+        assert_eq!(twice(UP), [Step::Nothing, Step::Nothing]);
+        assert_eq!(twice(Standing::Down), [Step::Campaign, Step::Wait]);
     }
 
     #[test]

@@ -93,7 +93,12 @@ impl Member {
             stored.membership().get_joint_config().len() > 1
                 || membership::superseded(stored).any(|(_, new)| there(new))
         });
-        if !due || self.changing.try_lock().is_err() {
+        if !due {
+            return;
+        }
+        // Until it is done.
+        self.stir();
+        if self.changing.try_lock().is_err() {
             return;
         }
         let member = self.clone();

@@ -41,6 +41,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const QUORUM_PATIENCE: Duration = Duration::from_millis(1_700);
 /// Looks for a leader at least this often; a change wakes it at once.
 const LEADER_POLL: Duration = Duration::from_millis(50);
+/// The same while nobody leads, when the clients of a thousand groups may be waiting and elections need the time.
+const ELECTION_POLL: Duration = Duration::from_millis(400);
 /// Largest checkpoint taken from a peer, far over any quota: more is an attack on memory.
 const MAX_SNAPSHOT_BYTES: u64 = 2 << 30;
 /// A snapshot whose next part has not come by then is given up: its leader is gone, and another begins anew.
@@ -78,8 +80,7 @@ impl Member {
     }
 
     pub(crate) async fn write(&self, command: Command) -> Result<Vec<Applied>, WriteError> {
-        let grows = grows(&command);
-        if grows && !self.replica.log.accepting() && !self.has_peers() {
+        if !self.disk_takes(&command) && !self.has_peers() {
             return Err(WriteError::NoSpace);
         }
         let encoded = codec::encode_command(&command);
@@ -107,6 +108,12 @@ impl Member {
         Ok(tokio::time::timeout(WRITE_TIMEOUT, work).await.map_err(|_| late())???)
     }
 
+    /// A full disk takes deletes, and what leads to one while that leaves room for them.
+    fn disk_takes(&self, command: &Command) -> bool {
+        let log = &self.replica.log;
+        !grows(command) || log.accepting() || (command.leads_to_delete && !log.exhausted())
+    }
+
     /// Waits until the command may be in flight: first among the group's own, where it is in nobody else's way.
     async fn room_for(&self, encoded: &Bytes) -> Result<[SemaphorePermit<'_>; 2], WriteError> {
         let units = units(encoded);
@@ -129,13 +136,13 @@ impl Member {
                 Err(WriteError::NoLeader) if !fenced && self.has_peers() && Instant::now() < deadline => {}
                 done => return done,
             }
-            self.leader_changes(&using.0.raft).await;
+            self.leader_changes(&using.0.raft, deadline).await;
         }
     }
 
     /// Takes a command as the leader. [`WriteError::NoLeader`] means that nothing happened.
     async fn take(&self, command: Arc<Command>, encoded: Bytes) -> Result<(Position, Outcome), WriteError> {
-        if grows(&command) && !self.replica.log.accepting() {
+        if !self.disk_takes(&command) {
             return Err(WriteError::NoSpace);
         }
         let using = self.open().await?;
@@ -247,7 +254,7 @@ impl Member {
                 Err(WriteError::NoLeader) if self.has_peers() && Instant::now() < deadline => {}
                 answer => return answer,
             }
-            self.leader_changes(&using.0.raft).await;
+            self.leader_changes(&using.0.raft, deadline).await;
         }
     }
 
@@ -277,7 +284,7 @@ impl Member {
     }
 
     /// Waits until somebody else leads, for a moment at most.
-    async fn leader_changes(&self, raft: &Raft) {
+    async fn leader_changes(&self, raft: &Raft, deadline: Instant) {
         let mut metrics = raft.metrics();
         let before = metrics.borrow_and_update().current_leader;
         let changes = async {
@@ -288,7 +295,8 @@ impl Member {
             }
             std::future::pending().await
         };
-        let _ = tokio::time::timeout(LEADER_POLL, changes).await;
+        let pause = if matches!(self.leader(raft), Leader::Nobody) { ELECTION_POLL } else { LEADER_POLL };
+        let _ = tokio::time::timeout_at(deadline.min(Instant::now() + pause), changes).await;
     }
 
     /// Answers a replica elsewhere.
@@ -396,7 +404,7 @@ impl Member {
     /// Whoever stands for election does not lead.
     fn candidate_is(&self, candidate: ReplicaId) {
         if let Some(reign) = self.reign().filter(|(_, leader)| *leader == candidate) {
-            self.beliefs.depose(reign);
+            self.depose(reign);
         }
     }
 

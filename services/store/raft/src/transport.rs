@@ -22,7 +22,7 @@ pub enum TransportError {
 }
 
 /// What this cell knows of another one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Standing {
     /// It answers. `boot` differs between any two runs of its process.
     Up { boot: u64 },

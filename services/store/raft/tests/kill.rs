@@ -114,7 +114,7 @@ fn create(name: &str) -> Command {
     let value = Value { body: format!("{{\"metadata\":{{\"name\":\"{name}\"}}}}").into(), stamp: "s".into() };
     let key = Key::new("configmaps", name);
     let op = Op::Put { key, value, expect: Expect::Absent, expires_at_ms: None, shared: false };
-    Command { ops: vec![op], fence: None, at_ms: 0 }
+    Command { ops: vec![op], ..Command::default() }
 }
 
 fn write_until_killed(directory: &str, round: &str) -> ! {

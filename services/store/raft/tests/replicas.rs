@@ -382,3 +382,19 @@ async fn a_stranger_is_not_answered_in_a_group() {
     assert!(String::from_utf8_lossy(&answer).contains("none"), "{answer:?}");
     cells.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_without_peers_rests_on_a_host_that_has_some() {
+    let cells = Cells::start(plain).await;
+    let host = cells.host(0);
+    let alone = host.create(base_ids::TenantId::generate(), Command::default()).await.expect("a group");
+    alone.write(create("before")).await.expect("a write");
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while host.awake() > 1 {
+        assert!(Instant::now() < deadline, "being looked after keeps its Raft open");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let fence = Some(alone.leadership().borrow().expect("it leads on"));
+    alone.write(Command { fence, ..create("after") }).await.expect("in the same term");
+    cells.close().await;
+}

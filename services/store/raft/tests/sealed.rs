@@ -23,7 +23,7 @@ async fn write(group: &Group, name: &str, bytes: usize) {
     let value = Value { body: SECRET.repeat(bytes.div_ceil(SECRET.len())).into(), stamp: "s".into() };
     let key = Key::new("secrets", name);
     let op = Op::Put { key, value, expect: Expect::Absent, expires_at_ms: None, shared: false };
-    group.write(Command { ops: vec![op], fence: None, at_ms: 0 }).await.expect("a write");
+    group.write(Command { ops: vec![op], ..Command::default() }).await.expect("a write");
 }
 
 /// Files in which the secret can be read.

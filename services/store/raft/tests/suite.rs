@@ -135,7 +135,7 @@ fn delete(name: &str, expect: Expect) -> Op {
 }
 
 fn command(ops: Vec<Op>) -> Command {
-    Command { ops, fence: None, at_ms: 1_000 }
+    Command { ops, at_ms: 1_000, ..Command::default() }
 }
 
 fn body(space: &Space, name: &str) -> Option<String> {
@@ -224,7 +224,7 @@ fn a_loop_that_outlived_its_term_writes_nothing() {
         ] {
             let group = world.next_leading().await;
             let ops = vec![put("a", "1", Expect::Any)];
-            let written = group.write(Command { ops, fence, at_ms: 0 }).await;
+            let written = group.write(Command { ops, fence, ..Command::default() }).await;
             assert_eq!(outcome(written), expected, "{fence:?}");
         }
     });
@@ -530,6 +530,8 @@ async fn deletes_make_room_on_a_full_disk() {
         }
     }
     assert!(written > 10, "{written}");
+    let mark = Command { leads_to_delete: true, ..command(vec![put("0", "going", Expect::Any)]) };
+    group.write(mark).await.expect("so does what leads to a delete");
     for name in 0..written {
         group.write(command(vec![delete(&name.to_string(), Expect::Any)])).await.expect("deletes go on");
     }

@@ -331,7 +331,7 @@ mod tests {
             put(rules::LEVELS, "others", others),
             put(rules::SCHEMAS, "all", schema),
         ];
-        space.apply(Term(1), &Command { ops, fence: None, at_ms: 0 }).unwrap();
+        space.apply(Term(1), &Command { ops, ..Command::default() }).unwrap();
         FlowControl::new(space)
     }
 

@@ -81,7 +81,7 @@ pub fn command(options: &Options) -> Result<Command, BootstrapError> {
             shared: false,
         });
     }
-    Ok(Command { ops, fence: None, at_ms: options.now.as_millisecond() })
+    Ok(Command { ops, at_ms: options.now.as_millisecond(), ..Command::default() })
 }
 
 /// Those of `defaults` that a cluster lacks, or has otherwise than a new one would.
@@ -394,7 +394,8 @@ fn own(options: &Options) -> Vec<(Gvr, Document)> {
     };
     let mut all = Vec::new();
     let ranges = stamped(json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
-        "metadata": {"name": "kubernetes", "generation": 1},
+        "metadata": {"name": "kubernetes", "generation": 1,
+            "finalizers": ["networking.k8s.io/service-cidr-finalizer"]},
         "spec": {"cidrs": [SERVICE_CIDR]},
         "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": now,
             "reason": "", "message": "Kubernetes Service CIDR is ready"}]}}));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use api_machinery::{Details, Document, Gvr, Status};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use store_mvcc::{Expect, Op, Rejected};
+use store_mvcc::{Command, Expect, Op, Rejected};
 use store_raft::WriteError;
 use tenant_admission::{Attributes, Operation, Reinvocation};
 use tenant_client::{DeleteOptions, Propagation};
@@ -150,7 +150,7 @@ impl Registry {
                 };
             }
             ops.insert(0, op);
-            match self.group.write(self.command(ctx, ops)).await {
+            match self.group.write(Command { leads_to_delete: true, ..self.command(ctx, ops) }).await {
                 Ok(applied) => {
                     let first = applied.into_iter().next().and_then(|first| first.entry);
                     return match first {

@@ -160,7 +160,7 @@ impl Registry {
     }
 
     pub(crate) fn command(&self, ctx: &Context, ops: Vec<Op>) -> Command {
-        Command { ops, fence: ctx.fence, at_ms: self.now().as_millisecond() }
+        Command { ops, fence: ctx.fence, at_ms: self.now().as_millisecond(), ..Command::default() }
     }
 
     /// The newest term this replica leads in, for loops that ask through the registry.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api_kinds::defaults;
 use api_machinery::{Document, Gvr, Status};
 use api_patch::{same_but_for_times, scale};
-use store_mvcc::{Entry, Expect, Op, Rejected};
+use store_mvcc::{Command, Entry, Expect, Op, Rejected};
 use store_raft::WriteError;
 use tenant_admission::{Attributes, Operation, Reinvocation};
 
@@ -140,6 +140,13 @@ impl Registry {
                 Ok(new) => self.decide_update(ctx, target, new, &old).await,
                 Err(status) => Err(status),
             };
+            // Migrators move objects to a new storage version by writes that change nothing, and then drop the old one.
+            let decided = match decided {
+                Ok(None) if resource.custom().is_some_and(|custom| custom.is_in_former_version(&entry)) => {
+                    Ok(Some((old, Vec::new())))
+                }
+                decided => decided,
+            };
             let writes = matches!(decided, Ok(Some(_))) && !ctx.dry_run;
             if !writes && round == 0 && self.is_outdated(ctx, &entry).await? {
                 found = self.entry(resource, namespace, name);
@@ -161,7 +168,8 @@ impl Registry {
                     put_within_limit(resource, key, stored, expect, self.now().as_millisecond())?
                 },
             );
-            match self.group.write(self.command(ctx, ops)).await {
+            let command = Command { leads_to_delete: new.is_deleting(), ..self.command(ctx, ops) };
+            match self.group.write(command).await {
                 Ok(applied) => {
                     let first = applied.into_iter().next();
                     return match first.and_then(|first| first.entry) {

@@ -215,7 +215,10 @@ pub(crate) async fn give_up(group: &Group, term: Term, now: Timestamp) -> Result
         return Ok(());
     }
     let ops = vec![delete(&PENDING), put(&INCOMPLETE, Vec::new())];
-    group.write(Command { ops, fence: Some(term), at_ms: now.as_millisecond() }).await.map(drop)
+    group
+        .write(Command { ops, fence: Some(term), at_ms: now.as_millisecond(), ..Command::default() })
+        .await
+        .map(drop)
 }
 
 /// Whether a job was given up, and no restore has taken its place.
@@ -338,7 +341,10 @@ async fn write(
         if is_last && matches!(job.kind, Kind::Restore { .. }) {
             ops.push(delete(&INCOMPLETE));
         }
-        hosted.group().write(Command { ops, fence: Some(term), at_ms: now.as_millisecond() }).await?;
+        hosted
+            .group()
+            .write(Command { ops, fence: Some(term), at_ms: now.as_millisecond(), ..Command::default() })
+            .await?;
         // This writes faster than the cell's rounds look.
         hosted.archiving.backlog.collect(hosted.group().space());
         *job = next;
@@ -377,7 +383,7 @@ mod tests {
             Group::in_memory_with(Space::from_entries(Limits::DEFAULT, Revision(1), Entries::default()));
         let (gate, term) = (Gate::default(), group.leadership().borrow().unwrap());
         for op in [put(&PENDING, vec![0; 100]), Quota { bytes: 1, keys: 1 }.to_op()] {
-            group.write(Command { ops: vec![op], fence: None, at_ms: 0 }).await.unwrap();
+            group.write(Command { ops: vec![op], ..Command::default() }).await.unwrap();
         }
         give_up(&group, Term(term.0 + 1), Timestamp::UNIX_EPOCH).await.unwrap_err();
         assert!(!gate.is_open(group.space()));

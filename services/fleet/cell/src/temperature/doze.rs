@@ -235,7 +235,7 @@ mod tests {
             Value::Null => Op::Delete { key, expect },
             _ => Op::Put { key, value, expect, expires_at_ms: None, shared: false },
         };
-        space.apply(Term(1), &Command { ops: vec![op], fence: None, at_ms: 0 }).unwrap();
+        space.apply(Term(1), &Command { ops: vec![op], ..Command::default() }).unwrap();
     }
     fn lease(at: u32) -> Value {
         json!({"metadata": {}, "spec": {"renewTime": at}})

@@ -159,8 +159,10 @@ async fn announce(hosted: &Hosted, due_ms: i64, now_ms: i64) {
     let (key, value) =
         (Key::new(IDLE, "due"), Value { body: due_ms.to_string().into(), stamp: Bytes::new() });
     let op = Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false };
-    if let Err(error) =
-        hosted.group().write(Command { ops: vec![op], fence: Some(term), at_ms: now_ms }).await
+    if let Err(error) = hosted
+        .group()
+        .write(Command { ops: vec![op], fence: Some(term), at_ms: now_ms, ..Command::default() })
+        .await
     {
         tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "not hibernated for now");
         drop(hosted.keep_awake());

@@ -175,7 +175,7 @@ impl Shared {
             if needs_wake(known, assignment) {
                 return Ok(None);
             }
-            self.assignments.put(assignment)?;
+            self.assignments.put(assignment).await?;
         }
         Ok(Some(loaded.header.ca_pem().to_owned()))
     }

@@ -181,6 +181,8 @@ impl Db {
                     // A cluster that was acknowledged survives a power cut: WAL alone would not promise that.
                     .synchronous(SqliteSynchronous::Full)
                     .foreign_keys(true)
+                    // KiB for each connection. A reader drops its pages after every write, and the kernel has them all.
+                    .pragma("cache_size", "-128")
                     .busy_timeout(ACQUIRE_TIMEOUT);
                 let pool = |connections| {
                     SqlitePoolOptions::new()

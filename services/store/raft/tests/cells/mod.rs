@@ -278,5 +278,5 @@ pub fn put(name: &str, body: &str, expect: Expect) -> Command {
     let value = Value { body: body.to_owned().into(), stamp: "s".into() };
     let key = Key::new("things", name);
     let op = Op::Put { key, value, expect, expires_at_ms: None, shared: false };
-    Command { ops: vec![op], fence: None, at_ms: 0 }
+    Command { ops: vec![op], ..Command::default() }
 }

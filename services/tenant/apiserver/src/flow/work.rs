@@ -65,7 +65,7 @@ mod tests {
             expires_at_ms: None,
             shared: false,
         });
-        space.apply(Term(1), &Command { ops: ops.collect(), fence: None, at_ms: 0 }).unwrap();
+        space.apply(Term(1), &Command { ops: ops.collect(), ..Command::default() }).unwrap();
         for (collection, limit, wanted) in [
             ("pods", None, 500_000),
             ("pods", Some(10), 5000),
