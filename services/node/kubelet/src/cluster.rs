@@ -1,4 +1,4 @@
-//! The cluster as this node reads it: services by watch, ConfigMaps, Secrets and tokens when a pod needs them.
+//! The cluster as this node reads it: services and its own Node by watch, all else when a pod needs it.
 //!
 //! A node may read only what its pods refer to, one object at a time, so there is no list to watch. What was
 //! read is kept for a few seconds, which spares the API server the second and third container of a pod.
@@ -13,13 +13,16 @@ use base_net::tasks::Tasks;
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
-use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Secret, Service, ServiceAccount,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::PostParams;
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Api, Client};
 use node_volumes::{Sources, Token, TokenWanted};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 /// How long an answer is taken for current.
 const FRESH: Duration = Duration::from_secs(3);
@@ -35,6 +38,7 @@ pub struct Cluster {
     secrets: Recent<Secret>,
     tokens: Mutex<HashMap<TokenWanted, Token>>,
     services: reflector::Store<Service>,
+    node: watch::Sender<Option<Arc<Node>>>,
 }
 
 /// The last answers of one kind, by namespace and name, with when they were given.
@@ -67,7 +71,26 @@ impl Cluster {
             secrets: Mutex::default(),
             tokens: Mutex::default(),
             services,
+            node: watch::Sender::default(),
         })
+    }
+
+    /// This node's own Node, once [`Cluster::follow_node`] has seen it.
+    pub fn node(&self) -> watch::Receiver<Option<Arc<Node>>> {
+        self.node.subscribe()
+    }
+
+    /// Watches the Node of that name, for ever.
+    pub async fn follow_node(self: Arc<Cluster>, name: String) {
+        let own = watcher::Config::default().fields(&format!("metadata.name={name}"));
+        let versions = watcher(Api::<Node>::all(self.client.clone()), own).default_backoff();
+        let mut versions = versions.applied_objects().boxed();
+        while let Some(version) = versions.next().await {
+            match version {
+                Ok(node) => drop(self.node.send_replace(Some(Arc::new(node)))),
+                Err(error) => tracing::debug!(%error, "watch of the Node starts again"),
+            }
+        }
     }
 
     /// The services of the cluster. Waits a moment for the first list, so that no container misses them.
@@ -148,6 +171,17 @@ impl Sources for Cluster {
             }
             Err(reason) => Err(reason),
         }
+    }
+
+    async fn claim(&self, namespace: &str, name: &str) -> Result<PersistentVolumeClaim, String> {
+        let found = Api::namespaced(self.client.clone(), namespace).get(name).await;
+        found.map_err(|error| format!("failed to fetch PVC from API server: {error}"))
+    }
+
+    async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String> {
+        let found = Api::<PersistentVolume>::all(self.client.clone()).get(name).await;
+        let volume = found.map_err(|error| format!("failed to fetch PV {name} from API server: {error}"))?;
+        Ok(volume)
     }
 
     fn allocatable(&self) -> BTreeMap<String, Quantity> {

@@ -34,6 +34,8 @@ pub fn write(folder: &Path, files: &Files, gid: Option<u32>, now: Timestamp) -> 
     }
     let current = fs::read_link(folder.join(DATA)).ok();
     if current.as_ref().is_some_and(|current| shows(&folder.join(current), files)) {
+        // The last write may have been killed before it made the links.
+        link_names(folder, files)?;
         return Ok(false);
     }
     let name = format!("..{}.{}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond().unsigned_abs());

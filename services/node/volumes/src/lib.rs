@@ -1,30 +1,44 @@
-//! What a pod mounts: emptyDir, hostPath, configMap, secret, downwardAPI and projected volumes.
+//! What a pod mounts: emptyDir, hostPath, configMap, secret, downwardAPI, projected, and claims of persistent volumes.
 //!
 //! Start at [`Volumes::set_up`]. It is one road: the first call makes a pod's volumes, every later call brings
 //! their content up to date (a changed ConfigMap, a token that grows old), and a call after a restart finds
 //! what is there. [`Volumes::tear_down`] undoes all of it, [`Volumes::orphans`] finds pods nobody wants any more.
 //!
-//! Not here: volumes that need a driver (PersistentVolumeClaims, CSI, image volumes). They answer
-//! [`VolumeError::Unsupported`], which the kubelet tells the pod's owner.
+//! Not here: talking to CSI drivers (`node-csi`, behind [`Drivers`]) and image volumes (the kubelet). Upstream's
+//! in-tree network volumes (nfs, iscsi, fc) answer [`VolumeError::Unsupported`]: their CSI drivers serve instead.
 
 mod atomic;
+mod claims;
 mod content;
 pub mod downward;
+pub mod host_path;
+mod mounted;
 mod mounts;
 pub mod quantity;
+mod set_up;
 mod sources;
 mod subpath;
+mod tree;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 
-pub use sources::{Sources, Token, TokenWanted};
+pub use claims::Bound;
+pub use mounted::{MountRequest, Mounted, ReadyVolume};
+pub use sources::{CsiSource, Drivers, Published, Sources, Token, TokenWanted};
+pub use tree::{DiskUsage, disk_usage, remove_tree};
+
+/// Below a pod's folder: where CSI drivers publish. Nothing in it is unmounted or removed by this crate.
+pub const CSI_FOLDER: &str = "volumes/kubernetes.io~csi";
+
+/// Below a pod's folder: a file for each PersistentVolume that the pod uses.
+const CLAIMED: &str = "volume-state/claimed";
 
 /// Why a pod's volumes are not there (yet).
 #[derive(Debug, thiserror::Error)]
@@ -60,23 +74,27 @@ pub fn whole(error: &VolumeError) -> String {
     }
 }
 
-/// All volumes of one node's pods, below `<root>/pods`.
-#[derive(Debug, Clone)]
+/// All volumes of one node's pods, below `<root>/pods`. Cheap to clone.
+#[derive(Clone)]
 pub struct Volumes {
+    root: PathBuf,
     pods: PathBuf,
-}
-
-/// A pod's volumes, ready to be mounted into containers.
-#[derive(Debug, Clone, Default)]
-pub struct Mounted {
-    folder: PathBuf,
-    paths: BTreeMap<String, PathBuf>,
+    drivers: Option<Arc<dyn Drivers>>,
+    /// What is set up, by pod uid.
+    known: Arc<Mutex<HashMap<String, Mounted>>>,
 }
 
 impl Volumes {
     /// `root` is the kubelet's folder.
     pub fn new(root: &Path) -> Volumes {
-        Volumes { pods: root.join("pods") }
+        // The table of mounts knows paths without links only.
+        let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
+        Volumes { pods: root.join("pods"), root, drivers: None, known: Arc::default() }
+    }
+
+    /// With CSI volumes.
+    pub fn with_drivers(self, drivers: Arc<dyn Drivers>) -> Volumes {
+        Volumes { drivers: Some(drivers), ..self }
     }
 
     /// The folder of everything one pod has on the node's disk.
@@ -91,45 +109,86 @@ impl Volumes {
         sources: &dyn Sources,
         now: Timestamp,
     ) -> Result<Mounted, VolumeErrors> {
-        let folder = self.pod_folder(pod.metadata.uid.as_deref().unwrap_or_default());
-        let mut mounted = Mounted { folder: folder.clone(), paths: BTreeMap::new() };
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let folder = self.pod_folder(uid);
+        let fresh = || Mounted { folder: folder.clone(), volumes: BTreeMap::new() };
+        let mut mounted = self.mounted(uid).unwrap_or_else(fresh);
         let mut errors = Vec::new();
-        for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-            match set_up_one(&folder, pod, volume, sources, now).await {
-                Ok(path) => drop(mounted.paths.insert(volume.name.clone(), path)),
+        let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+        for volume in volumes {
+            if volume.image.is_some() {
+                continue;
+            }
+            let one = set_up::SetUp { volumes: self, folder: &folder, pod, volume, sources };
+            match one.run(mounted.volumes.get(&volume.name), now).await {
+                Ok(ready) => drop(mounted.volumes.insert(volume.name.clone(), ready)),
                 Err(error) => errors.push(error),
             }
         }
+        self.known.lock().insert(uid.to_owned(), mounted.clone());
         if errors.is_empty() { Ok(mounted) } else { Err(VolumeErrors(errors)) }
     }
 
-    /// Unmounts and removes the volumes that [`Volumes::set_up`] made; what else the pod has on disk stays.
-    ///
-    /// Repeating it is harmless. Nothing is removed below a mount that would not go away: what it shows may be
-    /// somebody else's.
-    pub fn tear_down(&self, uid: &str) -> io::Result<()> {
-        let folder = self.checked_folder(uid)?;
-        for point in mounts::mounted_below(&folder)? {
-            mounts::unmount(&point)?;
-        }
-        for part in ["volumes", "volume-subpaths"] {
-            remove(&folder.join(part))?;
-        }
-        Ok(())
+    /// What [`Volumes::set_up`] has made of a pod so far. Asks nobody, so containers start while the cluster is away.
+    pub fn mounted(&self, uid: &str) -> Option<Mounted> {
+        self.known.lock().get(uid).cloned()
     }
 
-    /// [`Volumes::tear_down`], and then all that is left of the pod on this node's disk.
+    /// [`Volumes::tear_down`], and then gives the pod's CSI volumes back to their drivers.
+    pub async fn release(&self, uid: &str) -> io::Result<()> {
+        let (volumes, owned_uid) = (self.clone(), uid.to_owned());
+        blocking(move || volumes.tear_down(&owned_uid)).await?;
+        match &self.drivers {
+            Some(drivers) => drivers.unpublish(uid).await.map_err(io::Error::other),
+            None => Ok(()),
+        }
+    }
+
+    /// Unmounts and removes the pod's volumes but for those of CSI drivers; what else it has on disk stays.
+    ///
+    /// Repeating it is harmless. Nothing is removed through a mount: what it shows may be somebody else's.
+    pub fn tear_down(&self, uid: &str) -> io::Result<()> {
+        let folder = self.pods.join(segment(uid)?);
+        self.known.lock().remove(uid);
+        let csi = folder.join(CSI_FOLDER);
+        for point in mounts::mounted_below(&folder)? {
+            // It may have gone with the mount above it.
+            if !point.starts_with(&csi) && mounts::is_mounted(&point)? {
+                mounts::unmount(&point)?;
+            }
+        }
+        let kinds = fs::read_dir(folder.join("volumes")).into_iter().flatten().flatten();
+        let kinds = kinds.map(|kind| kind.path()).filter(|kind| *kind != csi);
+        let others = ["volume-subpaths", "volume-state"].map(|part| folder.join(part));
+        kinds.chain(others).try_for_each(|part| remove_tree(&part))
+    }
+
+    /// [`Volumes::tear_down`], and then all that is left of the pod on this node's disk. Refused while a CSI
+    /// driver has anything there: see [`Volumes::release`].
     pub fn remove(&self, uid: &str) -> io::Result<()> {
         self.tear_down(uid)?;
-        remove(&self.checked_folder(uid)?)
+        let folder = self.pod_folder(uid);
+        match fs::remove_dir(folder.join(CSI_FOLDER)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(io::Error::new(error.kind(), format!("CSI volumes are still published: {error}")))
+            }
+            _ => remove_tree(&folder),
+        }
     }
 
-    /// A folder of ours, and above all not the folder of all pods.
-    fn checked_folder(&self, uid: &str) -> io::Result<PathBuf> {
-        if uid.is_empty() || uid.contains('/') || uid == ".." || uid == "." {
-            return Err(io::Error::other(format!("{uid:?} is no pod uid")));
+    /// Deletes the data of a PersistentVolume of the built-in provisioner. False: not yet, a pod still uses it.
+    pub fn delete_local_path(&self, name: &str) -> io::Result<bool> {
+        let path = self.local_path(name)?;
+        for uid in self.orphans(&BTreeSet::new())? {
+            if self.pod_folder(&uid).join(CLAIMED).join(name).exists() {
+                return Ok(false);
+            }
         }
-        Ok(self.pod_folder(uid))
+        remove_tree(&path).map(|()| true)
+    }
+
+    fn local_path(&self, name: &str) -> io::Result<PathBuf> {
+        Ok(self.root.join("local-path").join(segment(name)?))
     }
 
     /// Pods that have a folder here and are not among `live`.
@@ -144,154 +203,17 @@ impl Volumes {
     }
 }
 
-impl Mounted {
-    /// What a container mounts for `volume`, or for a part of it. `container` and `index` (of the mount in
-    /// the container) name the mount that a part needs.
-    pub fn path(
-        &self,
-        volume: &str,
-        sub_path: &str,
-        container: &str,
-        index: usize,
-    ) -> Result<PathBuf, VolumeError> {
-        let whole =
-            self.paths.get(volume).ok_or_else(|| VolumeError::Unknown { volume: volume.to_owned() })?;
-        if sub_path.is_empty() {
-            return Ok(whole.clone());
-        }
-        let target = self.folder.join("volume-subpaths").join(volume).join(container).join(index.to_string());
-        subpath::bind(whole, sub_path, &target)
-            .map_err(file_error(volume, &format!("mounting its subPath {sub_path:?}")))?;
-        Ok(target)
+/// A name that leads to a folder of its own, and above all not to the folder of all.
+fn segment(name: &str) -> io::Result<&str> {
+    if matches!(name, "" | "." | "..") || name.contains('/') {
+        return Err(io::Error::other(format!("{name:?} is no name of a folder")));
     }
+    Ok(name)
 }
 
-/// Where the volume is once it stands.
-async fn set_up_one(
-    folder: &Path,
-    pod: &Pod,
-    volume: &Volume,
-    sources: &dyn Sources,
-    now: Timestamp,
-) -> Result<PathBuf, VolumeError> {
-    let name = &volume.name;
-    let fs_group = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group);
-    let gid = fs_group.and_then(|gid| u32::try_from(gid).ok());
-    if let Some(source) = &volume.host_path {
-        return host_path(name, source);
-    }
-    if let Some(source) = &volume.empty_dir {
-        let path = folder.join("volumes/kubernetes.io~empty-dir").join(name);
-        empty_dir(&path, source, gid).map_err(file_error(name, "making an empty folder"))?;
-        return Ok(path);
-    }
-    let files = content::files(pod, volume, sources).await;
-    let files = files.map_err(|reason| VolumeError::Source { volume: name.clone(), reason })?;
-    let Some(files) = files else {
-        return Err(VolumeError::Unsupported { volume: name.clone(), kind: kind(volume) });
-    };
-    let path = folder.join(content_folder(volume)).join(name);
-    let in_memory = volume.config_map.is_none();
-    content_dir(&path, in_memory)
-        .and_then(|()| atomic::write(&path, &files, gid, now))
-        .map_err(file_error(name, "writing its files"))?;
-    Ok(path)
-}
-
-fn remove(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
-fn empty_dir(path: &Path, source: &EmptyDirVolumeSource, gid: Option<u32>) -> io::Result<()> {
-    if path.exists() {
-        let wants_memory = source.medium.as_deref() == Some("Memory");
-        // After a reboot the folder is there and the memory is not.
-        if !wants_memory || mounts::is_mounted(path)? {
-            return Ok(());
-        }
-    }
-    fs::create_dir_all(path)?;
-    if source.medium.as_deref() == Some("Memory") {
-        mounts::mount_tmpfs(path, source.size_limit.as_ref().and_then(quantity::whole))?;
-    }
-    fs::set_permissions(path, Permissions::from_mode(0o777))?;
-    match gid {
-        Some(gid) => mounts::give_to_group(path, gid),
-        None => Ok(()),
-    }
-}
-
-/// The folder of content volumes: in memory when it may hold a secret, so that it never reaches a disk.
-fn content_dir(path: &Path, in_memory: bool) -> io::Result<()> {
-    fs::create_dir_all(path)?;
-    if in_memory && !mounts::is_mounted(path)? {
-        mounts::mount_tmpfs(path, None)?;
-    }
-    fs::set_permissions(path, Permissions::from_mode(0o777))
-}
-
-fn host_path(volume: &str, source: &HostPathVolumeSource) -> Result<PathBuf, VolumeError> {
-    let path = PathBuf::from(&source.path);
-    let refuse =
-        |reason| Err(VolumeError::HostPath { volume: volume.to_owned(), path: source.path.clone(), reason });
-    let found = fs::metadata(&path).map(|meta| meta.file_type());
-    let is = |what: fn(&fs::FileType) -> bool| found.as_ref().is_ok_and(what);
-    match source.type_.as_deref().unwrap_or_default() {
-        // Any: what isn't there, the runtime makes as a folder, as upstream lets it.
-        "" if found.is_err() => fs::create_dir_all(&path).map_err(file_error(volume, "making the folder"))?,
-        "" => {}
-        "DirectoryOrCreate" if found.is_err() => {
-            fs::create_dir_all(&path).map_err(file_error(volume, "making the folder"))?;
-        }
-        "FileOrCreate" if found.is_err() => {
-            fs::write(&path, b"").map_err(file_error(volume, "making the file"))?;
-        }
-        "DirectoryOrCreate" | "Directory" if !is(fs::FileType::is_dir) => {
-            return refuse("is not a directory");
-        }
-        "FileOrCreate" | "File" if !is(fs::FileType::is_file) => return refuse("is not a file"),
-        "Socket" if !is(FileTypeExt::is_socket) => return refuse("is not a socket file"),
-        "CharDevice" if !is(FileTypeExt::is_char_device) => return refuse("is not a character device"),
-        "BlockDevice" if !is(FileTypeExt::is_block_device) => return refuse("is not a block device"),
-        "DirectoryOrCreate" | "Directory" | "FileOrCreate" | "File" | "Socket" | "CharDevice"
-        | "BlockDevice" => {}
-        _ => return refuse("has an unknown hostPath type"),
-    }
-    Ok(path)
-}
-
-fn content_folder(volume: &Volume) -> &'static str {
-    if volume.config_map.is_some() {
-        "volumes/kubernetes.io~configmap"
-    } else if volume.secret.is_some() {
-        "volumes/kubernetes.io~secret"
-    } else if volume.downward_api.is_some() {
-        "volumes/kubernetes.io~downward-api"
-    } else {
-        "volumes/kubernetes.io~projected"
-    }
-}
-
-/// The name of a kind that we do not have, for the message.
-fn kind(volume: &Volume) -> &'static str {
-    if volume.persistent_volume_claim.is_some() {
-        "persistentVolumeClaim"
-    } else if volume.csi.is_some() {
-        "csi"
-    } else if volume.ephemeral.is_some() {
-        "ephemeral"
-    } else if volume.image.is_some() {
-        "image"
-    } else if volume.nfs.is_some() {
-        "nfs"
-    } else if volume.iscsi.is_some() {
-        "iscsi"
-    } else {
-        "in-tree driver"
-    }
+/// For work that takes as long as a volume has files.
+async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(work).await?
 }
 
 fn file_error(volume: &str, doing: &str) -> impl FnOnce(io::Error) -> VolumeError + use<> {

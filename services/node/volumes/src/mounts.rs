@@ -1,23 +1,33 @@
-//! Mounts and ownership: the few file system calls that volumes need.
+//! Mounts: the few system calls that volumes need.
 
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::statvfs::{FsFlags, statvfs};
+use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat2};
+use rustix::io::Errno;
 
-/// True when something is mounted exactly there.
+/// True when something is mounted exactly there. Does not read the table of mounts, which grows with the pods.
 pub fn is_mounted(path: &Path) -> io::Result<bool> {
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(points(&table).any(|point| point == path))
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(true) };
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let entered = open(Path::new(".").join(parent), flags, Mode::empty()).and_then(|parent| {
+        openat2(parent, name, flags | OFlags::NOFOLLOW, Mode::empty(), ResolveFlags::NO_XDEV)
+    });
+    match entered {
+        Err(Errno::XDEV) => Ok(true),
+        Ok(_) | Err(Errno::NOENT) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
-/// Everything mounted below `folder` or on it, the latest first.
+/// Everything mounted below `folder` or on it, each before what is mounted in it.
 pub fn mounted_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
+    let table = fs::read("/proc/self/mountinfo")?;
+    let table = String::from_utf8_lossy(&table);
     let mut below: Vec<PathBuf> = points(&table).filter(|point| point.starts_with(folder)).collect();
-    below.reverse();
+    below.sort();
     Ok(below)
 }
 
@@ -37,28 +47,36 @@ pub fn bind(source: &Path, target: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Undoes a mount, even one that is still in use: it vanishes when its last user does.
+/// From now on, what is mounted or unmounted below `path` is not passed on to where it was bound from.
+pub fn receive_only(path: &Path) -> io::Result<()> {
+    change(path, MsFlags::MS_SLAVE | MsFlags::MS_REC)
+}
+
+/// Makes the bind mount at `path` and all mounts below it read-only; what they were bound from stays as it is.
+pub fn make_read_only(path: &Path) -> io::Result<()> {
+    // A mount that arrived later would be writable.
+    change(path, MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
+    for point in mounted_below(path)? {
+        let has = statvfs(&point)?.flags();
+        let mut flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
+        flags.set(MsFlags::MS_NOSUID, has.contains(FsFlags::ST_NOSUID));
+        flags.set(MsFlags::MS_NODEV, has.contains(FsFlags::ST_NODEV));
+        flags.set(MsFlags::MS_NOEXEC, has.contains(FsFlags::ST_NOEXEC));
+        change(&point, flags)?;
+    }
+    Ok(())
+}
+
+/// Undoes a mount with all below it, even one that is still in use: it vanishes when its last user does.
 pub fn unmount(path: &Path) -> io::Result<()> {
+    // Or the mounts below a bound folder of the machine would be taken from the machine as well.
+    receive_only(path)?;
     umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
     Ok(())
 }
 
-/// Gives a volume to a group: files become readable and writable for it, folders pass the group on.
-pub fn give_to_group(path: &Path, gid: u32) -> io::Result<()> {
-    let meta = fs::symlink_metadata(path)?;
-    lchown(path, None, Some(gid))?;
-    if meta.is_symlink() {
-        return Ok(());
-    }
-    let bits = if meta.is_dir() { 0o2770 } else { 0o660 };
-    // chown clears setgid on files, hence the mode comes second.
-    fs::set_permissions(path, Permissions::from_mode((meta.mode() & 0o7777) | bits))?;
-    if meta.is_dir() {
-        for entry in fs::read_dir(path)? {
-            give_to_group(&entry?.path(), gid)?;
-        }
-    }
-    Ok(())
+fn change(path: &Path, flags: MsFlags) -> io::Result<()> {
+    Ok(mount(None::<&str>, path, None::<&str>, flags, None::<&str>)?)
 }
 
 fn points(table: &str) -> impl Iterator<Item = PathBuf> {

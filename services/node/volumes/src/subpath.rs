@@ -16,11 +16,13 @@ use crate::mounts;
 
 /// Binds `sub_path` of the volume at `volume` to `target`; makes missing folders first, as open as the volume.
 pub fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
+    // A container that starts again gets what the path names now.
     if mounts::is_mounted(target)? {
-        return Ok(());
+        mounts::unmount(target)?;
+        fs::remove_dir(target).or_else(|_| fs::remove_file(target))?;
     }
-    let root = openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let found = open_or_make(&root, sub_path)?;
+    let root = openat(CWD, volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let found = if sub_path.is_empty() { root } else { open_or_make(&root, sub_path)? };
     if let Some(parent) = target.parent() {
         fs::create_dir_all(parent)?;
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Secret};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
@@ -27,6 +27,18 @@ impl Sources for Cluster {
         let token = format!("{}/{}/{}", wanted.service_account, wanted.pod_uid, wanted.lifetime_s);
         Ok(Token { token, issued: Timestamp::UNIX_EPOCH, expires: Timestamp::UNIX_EPOCH })
     }
+    async fn claim(&self, _: &str, name: &str) -> Result<PersistentVolumeClaim, String> {
+        let meta = json!({ "name": name, "uid": name });
+        let found =
+            json!({ "metadata": meta, "spec": { "volumeName": name }, "status": { "phase": "Bound" } });
+        Ok(serde_json::from_value(found).unwrap())
+    }
+    async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String> {
+        let made_by = json!({ "pv.kubernetes.io/provisioned-by": "roadstead.dev/local-path" });
+        let spec = json!({ "claimRef": { "uid": "data" }, "hostPath": { "path": "/nowhere" } });
+        let found = json!({ "metadata": { "name": name, "annotations": made_by }, "spec": spec });
+        Ok(serde_json::from_value(found).unwrap())
+    }
     fn allocatable(&self) -> BTreeMap<String, Quantity> {
         BTreeMap::from([("memory".to_owned(), Quantity("1Gi".to_owned()))])
     }
@@ -40,6 +52,10 @@ fn pod(volume: Value, security: Value) -> Pod {
         "spec": { "containers": [{ "name": "main" }], "volumes": [volume], "securityContext": security },
     }))
     .unwrap()
+}
+
+fn request<'a>(volume: &'a str, sub_path: &'a str) -> MountRequest<'a> {
+    MountRequest { volume, sub_path, container: "main", ..MountRequest::default() }
 }
 
 /// `name:mode=content`, in order of names.
@@ -105,9 +121,15 @@ async fn volumes_hold_what_the_pod_asked_for() {
             Ok(vec!["ns:644=blue", "o:644=o", "token:600=default/u1/1200"]),
         ),
         (
-            json!({ "persistentVolumeClaim": { "claimName": "data" } }),
+            json!({ "persistentVolumeClaim": { "claimName": "stolen" } }),
             json!({}),
-            Err("volume \"v\": persistentVolumeClaim volumes are not supported on this node"),
+            Err("MountVolume.SetUp failed for volume \"v\" : error processing PVC blue/stolen: \
+                 its PersistentVolume is bound to another claim"),
+        ),
+        (
+            json!({ "nfs": { "server": "files", "path": "/" } }),
+            json!({}),
+            Err("volume \"v\": nfs volumes are not supported on this node"),
         ),
         (
             json!({ "hostPath": { "path": "/etc/passwd", "type": "Directory" } }),
@@ -122,13 +144,14 @@ async fn volumes_hold_what_the_pod_asked_for() {
         let pod = pod(volume.clone(), security);
         let now = Timestamp::UNIX_EPOCH;
         let found = volumes.set_up(&pod, &Cluster { greeting: "hi" }, now).await;
-        let found = found.map(|mounted| listing(&mounted.path("v", "", "main", 0).unwrap()));
+        let found = found.map(|mounted| listing(&mounted.path(request("v", "")).unwrap()));
         let found = found.map_err(|error| error.to_string());
         let expected =
             expected.map(|rows| rows.into_iter().map(str::to_owned).collect()).map_err(str::to_owned);
         assert_eq!(found, expected, "{volume}");
         volumes.tear_down("u1").unwrap();
-        assert!(!volumes.pod_folder("u1").join("volumes").exists(), "{volume}");
+        let left = fs::read_dir(volumes.pod_folder("u1").join("volumes")).into_iter().flatten();
+        assert_eq!(left.count(), 0, "{volume}");
         volumes.remove("u1").unwrap();
         assert!(mounts::mounted_below(root.path()).unwrap().is_empty(), "{volume}");
         assert!(!volumes.pod_folder("u1").exists(), "{volume}");
@@ -147,13 +170,13 @@ async fn content_follows_the_cluster_and_a_sub_path_is_a_mount() {
     for (second, greeting) in [(0, "hi"), (1, "hello")] {
         let now = Timestamp::from_second(second).unwrap();
         let mounted = volumes.set_up(&pod, &Cluster { greeting }, now).await.unwrap();
-        let whole = mounted.path("v", "", "main", 0).unwrap();
+        let whole = mounted.path(request("v", "")).unwrap();
         assert_eq!(fs::read_to_string(whole.join("greeting")).unwrap(), greeting);
-        // A part keeps what it was mounted with, as upstream's does.
-        let part = mounted.path("v", "greeting", "main", 1).unwrap();
-        assert_eq!(fs::read_to_string(part).unwrap(), "hi");
-        assert!(mounted.path("v", "../../x", "main", 2).is_err());
-        assert!(mounted.path("w", "", "main", 3).is_err());
+        // A container that starts again gets the part as it is by then.
+        let part = mounted.path(request("v", "greeting")).unwrap();
+        assert_eq!(fs::read_to_string(part).unwrap(), greeting);
+        assert!(mounted.path(request("v", "../../x")).is_err());
+        assert!(mounted.path(request("w", "")).is_err());
     }
     assert_eq!(volumes.orphans(&BTreeSet::new()).unwrap(), ["u1"]);
     assert!(volumes.orphans(&BTreeSet::from(["u1".to_owned()])).unwrap().is_empty());
@@ -178,4 +201,35 @@ fn tokens_are_replaced_before_they_end() {
     ] {
         assert_eq!(token.is_stale(at(now)), stale, "{now}");
     }
+}
+
+#[tokio::test]
+async fn local_path_data_outlives_its_pod_and_goes_only_when_unused() {
+    let root = tempfile::tempdir().unwrap();
+    let group = json!({ "fsGroup": nix::unistd::getegid().as_raw() });
+    let pod = pod(json!({ "persistentVolumeClaim": { "claimName": "data" } }), group);
+    let (cluster, now) = (Cluster { greeting: "" }, Timestamp::UNIX_EPOCH);
+    let mounted = Volumes::new(root.path()).set_up(&pod, &cluster, now).await.unwrap();
+    let folder = &mounted.volume("v").unwrap().path;
+    tempfile::NamedTempFile::new_in(folder).unwrap().persist(folder.join("table")).unwrap();
+
+    let restarted = Volumes::new(root.path());
+    assert!(!restarted.delete_local_path("data").unwrap());
+    restarted.set_up(&pod, &cluster, now).await.unwrap();
+    assert_eq!(listing(folder), ["table:600="], "fsGroup is applied once");
+    restarted.remove("u1").unwrap();
+    for name in ["", ".", "..", "data/.."] {
+        assert!(restarted.delete_local_path(name).is_err(), "{name:?}");
+    }
+    assert_eq!(listing(folder), ["table:600="]);
+    assert!(restarted.delete_local_path("data").unwrap() && !folder.exists());
+}
+
+#[test]
+fn what_a_driver_left_is_never_removed() {
+    let root = tempfile::tempdir().unwrap();
+    let volumes = Volumes::new(root.path());
+    let data = volumes.pod_folder("u1").join(CSI_FOLDER).join("pv/mount/data");
+    fs::create_dir_all(&data).unwrap();
+    assert!(volumes.remove("u1").is_err() && data.exists());
 }

@@ -1,0 +1,124 @@
+//! PersistentVolumeClaims, those of generic ephemeral volumes (KEP-1698) among them: from a pod's volume to the
+//! PersistentVolume behind it, and to where that is.
+
+use k8s_openapi::api::core::v1::{
+    HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
+};
+
+use crate::Sources;
+
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+const LOCAL_PATH: &str = "roadstead.dev/local-path";
+
+/// A claim and the volume that is bound to it.
+#[derive(Debug, Clone)]
+pub struct Bound {
+    pub claim: PersistentVolumeClaim,
+    pub volume: PersistentVolume,
+    /// As the pod asks.
+    pub read_only: bool,
+}
+
+/// Where a PersistentVolume's data is.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Backing<'a> {
+    /// A folder of the built-in provisioner. Its hostPath is for stock kubelets.
+    LocalPath,
+    HostPath(&'a HostPathVolumeSource),
+    Local(&'a str),
+    Csi,
+    Unsupported,
+}
+
+impl Bound {
+    /// Reads what `volume` of `pod` is bound to; `None` when it is no claim.
+    pub async fn read(pod: &Pod, volume: &Volume, sources: &dyn Sources) -> Result<Option<Bound>, String> {
+        let (name, read_only) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
+            (Some(source), _) => (source.claim_name.clone(), source.read_only == Some(true)),
+            (None, Some(_)) => {
+                (format!("{}-{}", pod.metadata.name.as_deref().unwrap_or_default(), volume.name), false)
+            }
+            (None, None) => return Ok(None),
+        };
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let read = async {
+            let claim = sources.claim(namespace, &name).await?;
+            let owner = volume.ephemeral.is_some().then_some(pod);
+            let volume = sources.persistent_volume(volume_name(&claim, owner)?).await?;
+            let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+            if reference.is_none_or(|reference| reference.uid != claim.metadata.uid) {
+                return Err("its PersistentVolume is bound to another claim".to_owned());
+            }
+            Ok(Some(Bound { claim, volume, read_only }))
+        };
+        read.await.map_err(|reason| format!("error processing PVC {namespace}/{name}: {reason}"))
+    }
+
+    /// The PersistentVolume's name.
+    pub fn name(&self) -> &str {
+        self.volume.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    /// `volumeMode: Block`.
+    pub fn is_block(&self) -> bool {
+        self.volume.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
+    }
+
+    pub(crate) fn backing(&self) -> Backing<'_> {
+        let provisioner = self.volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
+        let Some(spec) = &self.volume.spec else { return Backing::Unsupported };
+        match (&spec.host_path, &spec.local, &spec.csi) {
+            (Some(_), ..) if provisioner.is_some_and(|name| name == LOCAL_PATH) => Backing::LocalPath,
+            (Some(source), ..) => Backing::HostPath(source),
+            (_, Some(source), _) => Backing::Local(&source.path),
+            (.., Some(_)) => Backing::Csi,
+            (None, None, None) => Backing::Unsupported,
+        }
+    }
+}
+
+/// The volume of a claim that may be mounted. An ephemeral volume's claim is found by a name that anybody could
+/// have taken, so it must be its `owner`'s.
+fn volume_name<'a>(claim: &'a PersistentVolumeClaim, owner: Option<&Pod>) -> Result<&'a str, &'static str> {
+    let meta = &claim.metadata;
+    let controller = meta.owner_references.iter().flatten().find(|one| one.controller == Some(true));
+    if owner.is_some_and(|pod| controller.map(|one| &one.uid) != pod.metadata.uid.as_ref()) {
+        return Err("PVC was not created for this pod (pod is not owner)");
+    }
+    let is_protected = meta.finalizers.iter().flatten().any(|one| one == "kubernetes.io/pvc-protection");
+    if meta.deletion_timestamp.is_some() && !is_protected {
+        return Err("PVC is being deleted");
+    }
+    let is_bound = claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"));
+    let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    name.filter(|name| is_bound && !name.is_empty()).ok_or("PVC is not bound")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_a_bound_claim_of_the_right_pod_is_mounted() {
+        let pod: Pod = from_value(json!({ "metadata": { "uid": "u1" } })).unwrap();
+        let owned = |uid: &str| json!({ "ownerReferences": [{ "uid": uid, "controller": true }] });
+        let deleted = |by: &str| json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [by] });
+        let foreign = Err("PVC was not created for this pod (pod is not owner)");
+        for (meta, phase, owner, expected) in [
+            (json!({}), "Bound", None, Ok("pv")),
+            (json!({}), "Pending", None, Err("PVC is not bound")),
+            (json!({}), "Lost", None, Err("PVC is not bound")),
+            (deleted("kubernetes.io/pvc-protection"), "Bound", None, Ok("pv")),
+            (deleted("other"), "Bound", None, Err("PVC is being deleted")),
+            (owned("u1"), "Bound", Some(&pod), Ok("pv")),
+            (owned("u2"), "Bound", Some(&pod), foreign),
+            (json!({}), "Bound", Some(&pod), foreign),
+        ] {
+            let claim =
+                json!({ "metadata": meta, "spec": { "volumeName": "pv" }, "status": { "phase": phase } });
+            assert_eq!(volume_name(&from_value(claim.clone()).unwrap(), owner), expected, "{claim}");
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! hostPath volumes and their types.
+
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::HostPathVolumeSource;
+
+use crate::{VolumeError, file_error};
+
+/// Where a stock kubelet has its folder, and so where the manifests of all CSI drivers look for it.
+pub const STOCK_ROOT: &str = "/var/lib/kubelet";
+
+/// What a pod means by `path`: [`STOCK_ROOT`] stands for `root`, this kubelet's folder.
+pub fn on_this_node(root: &Path, path: &Path) -> PathBuf {
+    match path.strip_prefix(STOCK_ROOT) {
+        Ok(below) if !path.starts_with(root) => root.join(below),
+        _ => path.to_owned(),
+    }
+}
+
+/// The volume's path, if that is of the type it asks for.
+pub(crate) fn checked(
+    root: &Path,
+    volume: &str,
+    source: &HostPathVolumeSource,
+) -> Result<PathBuf, VolumeError> {
+    let path = on_this_node(root, Path::new(&source.path));
+    let refuse =
+        |reason| Err(VolumeError::HostPath { volume: volume.to_owned(), path: source.path.clone(), reason });
+    let found = fs::metadata(&path).map(|meta| meta.file_type());
+    let is = |what: fn(&fs::FileType) -> bool| found.as_ref().is_ok_and(what);
+    match source.type_.as_deref().unwrap_or_default() {
+        // Any: what isn't there, the runtime makes as a folder, as upstream lets it.
+        "" if found.is_err() => fs::create_dir_all(&path).map_err(file_error(volume, "making the folder"))?,
+        "" => {}
+        "DirectoryOrCreate" if found.is_err() => {
+            fs::create_dir_all(&path).map_err(file_error(volume, "making the folder"))?;
+        }
+        "FileOrCreate" if found.is_err() => {
+            fs::write(&path, b"").map_err(file_error(volume, "making the file"))?;
+        }
+        "DirectoryOrCreate" | "Directory" if !is(fs::FileType::is_dir) => {
+            return refuse("is not a directory");
+        }
+        "FileOrCreate" | "File" if !is(fs::FileType::is_file) => return refuse("is not a file"),
+        "Socket" if !is(FileTypeExt::is_socket) => return refuse("is not a socket file"),
+        "CharDevice" if !is(FileTypeExt::is_char_device) => return refuse("is not a character device"),
+        "BlockDevice" if !is(FileTypeExt::is_block_device) => return refuse("is not a block device"),
+        "DirectoryOrCreate" | "Directory" | "FileOrCreate" | "File" | "Socket" | "CharDevice"
+        | "BlockDevice" => {}
+        _ => return refuse("has an unknown hostPath type"),
+    }
+    Ok(path)
+}
