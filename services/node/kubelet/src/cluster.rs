@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_placement::{NodeInfo, PodInfo, admits};
 use async_trait::async_trait;
 use base_clock::SharedClock;
 use base_net::tasks::Tasks;
@@ -14,7 +15,8 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Secret, Service, ServiceAccount,
+    ConfigMap, Node, NodeSelector, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service,
+    ServiceAccount,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::PostParams;
@@ -181,6 +183,15 @@ impl Sources for Cluster {
     async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String> {
         let found = Api::<PersistentVolume>::all(self.client.clone()).get(name).await;
         let volume = found.map_err(|error| format!("failed to fetch PV {name} from API server: {error}"))?;
+        // A pod that was bound by hand would otherwise find an empty folder in the place of its data.
+        if let Some(required) =
+            volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.clone())
+        {
+            let node = self.node.borrow().clone().ok_or("the Node is not known yet")?;
+            if !selects(required, &node) {
+                return Err(format!("this node does not match the node affinity of PV {name}"));
+            }
+        }
         Ok(volume)
     }
 
@@ -217,4 +228,13 @@ impl Cluster {
         };
         Ok(Token { token, issued: now, expires: expires.0 })
     }
+}
+
+/// By the scheduler's own rule for a pod that requires the same.
+fn selects(selector: NodeSelector, node: &Node) -> bool {
+    let mut pod = Pod::default();
+    let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
+    affinity.node_affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution =
+        Some(selector);
+    admits(&PodInfo::of(&pod), &NodeInfo::of(node)).selected
 }

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use base_clock::SharedClock;
 use base_net::pki::Issued;
-use k8s_openapi::api::core::v1::Taint;
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::{Pod, Taint};
 use tokio::sync::watch;
 
 /// The version this kubelet reports and is measured by.
@@ -34,6 +37,9 @@ pub struct Config {
     /// Beside those that the kubelet knows itself.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
+    pub pods: PodSettings,
+    pub machine: crate::MachineConfig,
+    pub on_addresses: Option<OnAddresses>,
     pub serving: Serving,
     pub clock: SharedClock,
 }
@@ -61,6 +67,45 @@ impl Capacity {
             memory_bytes: kib.unwrap_or(1 << 20_u64) * 1024,
             ephemeral_storage_bytes: disk.unwrap_or(1 << 30),
             pods: 110,
+        }
+    }
+}
+
+/// Hears a pod's addresses before its first container starts, which waits for the answer: network policies must be
+/// in force by then.
+pub type OnAddresses = Arc<dyn Fn(&Pod, Vec<IpAddr>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// How pods are run. The names are those of upstream's KubeletConfiguration.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub struct PodSettings {
+    /// The folder of static pods; a relative one is below the kubelet's.
+    pub static_pod_path: PathBuf,
+    /// Names, or beginnings that end in `*`, beside the sysctls that are safe.
+    pub allowed_unsafe_sysctls: Vec<String>,
+    /// The most processes and threads in one pod.
+    pub pod_pids_limit: Option<u64>,
+    /// One by one is upstream's habit; a few keep a slow registry from holding up all others.
+    pub max_parallel_image_pulls: NonZeroUsize,
+    pub swap_behavior: SwapBehavior,
+}
+
+/// Whether pods may use the machine's swap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum SwapBehavior {
+    NoSwap,
+    /// Burstable containers may, by their share of the node's memory. Needs cgroups of version 2.
+    LimitedSwap,
+}
+
+impl Default for PodSettings {
+    fn default() -> PodSettings {
+        PodSettings {
+            static_pod_path: "manifests".into(),
+            allowed_unsafe_sysctls: Vec::new(),
+            pod_pids_limit: None,
+            max_parallel_image_pulls: const { NonZeroUsize::new(4).unwrap() },
+            swap_behavior: SwapBehavior::NoSwap,
         }
     }
 }

@@ -2,26 +2,34 @@
 //!
 //! Start at [`Kubelet::run`]. Each pod has a worker (`worker`) that looks at the runtime (`observed`), decides with
 //! a pure function (`plan`), acts (`execute`) and tells the cluster (`status`). `node` keeps the Node object and its
-//! Lease, `server` answers the API server on port 10250.
+//! Lease, `server` answers the API server on port 10250. Beside the workers, `eviction`, `gc`, `storage` and
+//! `shutdown` look after the machine, by the figures of `stats` and the settings of [`MachineConfig`].
 //!
 //! All paths and names come from [`Config`], so that several nodes can share a machine. The kubelet reaches its
 //! cluster over the API alone, as `system:node:<name>`.
 //!
 //! Not here: joining a cluster and certificates (`node-agent`), pod addresses and Services (`node-network`,
-//! `node-proxy`), containerd's process (`node-runtime`), static pods, device plug-ins, eviction for pressure.
+//! `node-proxy`), containerd's process (`node-runtime`), static pods, device plug-ins, CPU and memory managers.
 
+mod admission;
 mod cluster;
 mod config;
 mod events;
+mod eviction;
+mod gc;
 mod images;
 mod lifecycle;
 mod logs;
+mod machine;
 mod node;
 mod pod;
 mod pods;
 mod resources;
 mod server;
 mod shared;
+mod shutdown;
+mod stats;
+mod storage;
 mod translate;
 
 use std::collections::HashMap;
@@ -36,7 +44,8 @@ use node_runtime::{Cri, CriError};
 use node_volumes::Volumes;
 use tokio::sync::{Semaphore, watch};
 
-pub use config::{Capacity, Config, KUBELET_VERSION, Serving};
+pub use config::{Capacity, Config, KUBELET_VERSION, OnAddresses, PodSettings, Serving, SwapBehavior};
+pub use machine::MachineConfig;
 pub use resources::cgroups::Cgroups;
 pub use server::ServerError;
 
@@ -54,6 +63,8 @@ pub enum KubeletError {
         #[source]
         cause: CriError,
     },
+    #[error("machine settings: {0}")]
+    Settings(&'static str),
     #[error("cgroups are not usable")]
     Cgroups(#[source] io::Error),
     #[error(transparent)]
@@ -64,6 +75,7 @@ pub enum KubeletError {
 #[derive(Clone)]
 pub struct Kubelet {
     shared: Arc<shared::Shared>,
+    pods: pods::Pods,
     tasks: Tasks,
     address: SocketAddr,
     ready: watch::Receiver<bool>,
@@ -74,14 +86,23 @@ impl Kubelet {
     ///
     /// The runtime must answer. Pods that run already are recognised and left alone.
     pub async fn run(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletError> {
+        config.machine.check().map_err(KubeletError::Settings)?;
         let logs = config.root_dir.join("logs/pods");
         for path in [config.root_dir.join("pods"), logs.clone()] {
             std::fs::create_dir_all(&path).map_err(|cause| KubeletError::Folder { path, cause })?;
         }
         let unusable = |cause| KubeletError::Runtime { socket: config.cri_socket.clone(), cause };
         let cri = Cri::connect(&config.cri_socket).map_err(unusable)?;
-        cri.version().await.map_err(unusable)?;
+        let runtime = cri.features().await.map_err(unusable)?;
+        let path = config.root_dir.join("image-pulls.json");
+        let image_access = images::access::Access::open(path.clone())
+            .map_err(|cause| KubeletError::Folder { path, cause })?;
+        image_access.keep_only(&cri.list_images().await.map_err(unusable)?);
         let cgroups = Cgroups::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
+        // Refused while pods of an earlier run use more; eviction sees to them.
+        if let Err(error) = cgroups.hold_all(&config.machine.for_pods(&config.capacity)) {
+            tracing::warn!(%error, "pods are not held to the node's allocatable");
+        }
         let resolv_conf = std::fs::read_to_string(&config.resolv_conf).unwrap_or_else(|cause| {
             tracing::warn!(path = %config.resolv_conf.display(), %cause, "no resolver configuration for pods");
             String::new()
@@ -89,12 +110,26 @@ impl Kubelet {
 
         let tasks = tasks.child();
         let (client, clock) = (config.client.clone(), config.clock.clone());
-        let allocatable = node::allocatable(&config.capacity);
+        let allocatable = node::allocatable(&config);
+        let cluster = cluster::Cluster::start(client.clone(), clock.clone(), allocatable, &tasks);
+        let csi = node_csi::Csi::open(
+            &config.root_dir,
+            &config.node_name,
+            client.clone(),
+            cluster.node(),
+            cluster.clone(),
+        );
+        let csi =
+            Arc::new(csi.map_err(|cause| KubeletError::Folder { path: config.root_dir.clone(), cause })?);
         let shared = Arc::new(shared::Shared {
             cri,
-            cluster: cluster::Cluster::start(client.clone(), clock.clone(), allocatable, &tasks),
+            cluster,
             events: events::Events::start(client, config.node_name.clone(), clock, &tasks),
-            volumes: Volumes::new(&config.root_dir),
+            volumes: Volumes::new(&config.root_dir).with_drivers(csi.clone()),
+            csi,
+            pressure: Default::default(),
+            stats: stats::Stats::new(config.clock.now()),
+            unused_images: Default::default(),
             cgroups,
             around: translate::sandbox::Surroundings {
                 logs,
@@ -103,19 +138,30 @@ impl Kubelet {
                 resolv_conf,
             },
             tasks: tasks.clone(),
-            pulls: Arc::new(Semaphore::new(shared::PULLS)),
+            runtime,
+            ledger: Default::default(),
+            image_access,
+            pulls: Semaphore::new(config.pods.max_parallel_image_pulls.get()),
+            sandbox_starts: Semaphore::new(shared::SANDBOX_STARTS),
             config,
         });
 
-        let uid = node::register(&shared).await;
         let pods = pods::Pods::start(shared.clone());
-        let address = server::start(shared.clone(), pods).await?;
+        let uid = node::register(&shared).await;
+        let address = server::start(shared.clone(), pods.clone()).await?;
+        tasks.spawn(shared.cluster.clone().follow_node(shared.config.node_name.clone()));
+        tasks.spawn(shared.csi.clone().run());
+        tasks.spawn(storage::delete_local_paths(shared.clone()));
+        tasks.spawn(storage::maintain_csi_volumes(shared.clone(), pods.clone()));
+        tasks.spawn(eviction::run(shared.clone(), pods.clone()));
+        tasks.spawn(gc::run(shared.clone(), pods.clone()));
+        tasks.spawn(gc::rotate_logs(shared.clone(), pods.clone()));
         let (ready_to, ready) = watch::channel(false);
         tasks.spawn(node::keep_lease(shared.clone(), uid));
         tasks.spawn(node::keep_status(shared.clone(), address.port(), ready_to));
         let name = &shared.config.node_name;
         shared.events.node(name, events::Kind::Normal, "Starting", "Starting kubelet.");
-        Ok(Kubelet { shared, tasks, address, ready })
+        Ok(Kubelet { shared, pods, tasks, address, ready })
     }
 
     /// Where the kubelet's server listens.
@@ -126,6 +172,12 @@ impl Kubelet {
     /// Whether the API server has been told that this node is ready.
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.ready.clone()
+    }
+
+    /// For a machine that shuts down: ends all pods for good within `shutdownGracePeriod`, if there is one, and
+    /// refuses new ones.
+    pub async fn shut_down(&self) {
+        shutdown::run(&self.shared, &self.pods).await;
     }
 
     /// Stops the kubelet; containers run on and are recognised by the next one.

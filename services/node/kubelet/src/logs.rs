@@ -101,16 +101,17 @@ pub async fn read(
     }
     let mut left = wanted.limit_bytes.unwrap_or(usize::MAX);
     let mut reader = BufReader::new(file);
-    let mut line = Vec::new();
+    let (mut line, mut continued) = (Vec::new(), false);
     loop {
         // Asked before reading: what was written until then is read below.
         let more_to_come = wanted.follow && more();
+        let was_rotated = wanted.follow && is_replaced(path, reader.get_ref()).await;
         loop {
             let complete = next_line(&mut reader, &mut line).await?;
             if !complete {
                 break;
             }
-            if let Some(mut out) = render(&line, wanted) {
+            if let Some(mut out) = render(&line, wanted, &mut continued) {
                 out.truncate(left);
                 left -= out.len();
                 if to.send(out.into()).await.is_err() || left == 0 {
@@ -119,16 +120,17 @@ pub async fn read(
             }
             line.clear();
         }
+        if was_rotated {
+            reader = BufReader::new(File::open(path).await?);
+            line.clear();
+            continue;
+        }
         if !more_to_come {
             return Ok(reader.stream_position().await?.saturating_sub(line.len() as u64));
         }
         tokio::select! {
             () = to.closed() => return Ok(0),
             () = tokio::time::sleep(FOLLOW_EVERY) => {}
-        }
-        if is_replaced(path, reader.get_ref()).await {
-            reader = BufReader::new(File::open(path).await?);
-            line.clear();
         }
     }
 }
@@ -144,7 +146,8 @@ async fn next_line(reader: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>)
     Ok(line.len() >= LINE_BYTES)
 }
 
-fn render(line: &[u8], wanted: &Wanted) -> Option<Vec<u8>> {
+/// `continued`: the line before was only a part, so this one gets no time of its own.
+fn render(line: &[u8], wanted: &Wanted, continued: &mut bool) -> Option<Vec<u8>> {
     let line = parse(line)?;
     if wanted.stream.as_deref().is_some_and(|stream| stream != line.stream) {
         return None;
@@ -156,9 +159,8 @@ fn render(line: &[u8], wanted: &Wanted) -> Option<Vec<u8>> {
         }
     }
     let mut out = Vec::with_capacity(line.text.len() + 40);
-    if wanted.timestamps {
-        out.extend_from_slice(line.time.as_bytes());
-        out.push(b' ');
+    if !std::mem::replace(continued, !line.full) && wanted.timestamps {
+        out.extend_from_slice(format!("{:.9} ", line.time.parse::<Timestamp>().ok()?).as_bytes());
     }
     out.extend_from_slice(line.text);
     if line.full {
@@ -222,18 +224,19 @@ pub async fn tail(path: &Path, lines: usize, limit: usize) -> String {
     String::from_utf8_lossy(&text[start..]).into_owned()
 }
 
-/// Moves a log that has grown too large out of the way. True when the runtime must open a new one.
-pub fn rotate(path: &Path, now: Timestamp) -> io::Result<bool> {
+/// Moves a log that has grown too large out of the way, and says where to: the runtime must open a new one.
+pub fn rotate(path: &Path, now: Timestamp) -> io::Result<Option<PathBuf>> {
     match std::fs::metadata(path) {
         Ok(meta) if meta.len() > ROTATE_BYTES => {}
-        Ok(_) => return Ok(false),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Ok(_) => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     }
     let (Some(folder), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
-        return Ok(false);
+        return Ok(None);
     };
-    std::fs::rename(path, folder.join(format!("{name}.{}", now.strftime("%Y%m%d-%H%M%S"))))?;
+    let moved = folder.join(format!("{name}.{}", now.strftime("%Y%m%d-%H%M%S")));
+    std::fs::rename(path, &moved)?;
     let prefix = format!("{name}.");
     let entries = std::fs::read_dir(folder)?.filter_map(Result::ok).map(|entry| entry.path());
     let rotated = |path: &PathBuf| {
@@ -244,7 +247,7 @@ pub fn rotate(path: &Path, now: Timestamp) -> io::Result<bool> {
     for path in old.iter().rev().skip(ROTATED_KEPT) {
         std::fs::remove_file(path)?;
     }
-    Ok(true)
+    Ok(Some(moved))
 }
 
 #[cfg(test)]
@@ -316,7 +319,9 @@ mod tests {
         )
         .await;
         let stamped = Wanted { timestamps: true, ..tail(1) };
-        check(LOG, stamped, "2026-11-30T21:00:04Z a b  c\n").await;
+        check(LOG, stamped, "2026-11-30T21:00:04.000000000Z a b  c\n").await;
+        let parts = Wanted { timestamps: true, limit_bytes: Some(37), ..tail(5) };
+        check(LOG, parts, "2026-11-30T21:00:02.000000000Z three\n").await;
         let many: String = (0..20_000).map(|n| format!("2026-11-30T21:00:00Z stdout F {n}\n")).collect();
         check(&many, tail(2), "19998\n19999\n").await;
     }
@@ -332,8 +337,11 @@ mod tests {
             async move { read(&path, &Wanted { follow: true, ..Wanted::default() }, || true, &to).await }
         });
         assert_eq!(from.recv().await.unwrap(), "one\n");
+        let mut old = std::fs::File::options().append(true).open(&path).unwrap();
+        std::io::Write::write_all(&mut old, b"2026-11-30T21:00:00Z stdout F last\n").unwrap();
         std::fs::rename(&path, folder.path().join("0.log.1")).unwrap();
         std::fs::write(&path, "2026-11-30T21:00:01Z stdout F two\n").unwrap();
+        assert_eq!(from.recv().await.unwrap(), "last\n");
         assert_eq!(from.recv().await.unwrap(), "two\n");
         drop(from);
         reader.await.unwrap().unwrap();
@@ -344,10 +352,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("0.log");
         let mut now: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
-        assert!(!rotate(&path, now).unwrap());
+        assert!(rotate(&path, now).unwrap().is_none());
         for _ in 0..7 {
             std::fs::File::create(&path).unwrap().set_len(ROTATE_BYTES + 1).unwrap();
-            assert!(rotate(&path, now).unwrap());
+            assert!(rotate(&path, now).unwrap().is_some());
             assert!(!path.exists());
             now += jiff::SignedDuration::from_secs(1);
         }

@@ -23,6 +23,8 @@ use tokio::sync::watch;
 
 use crate::config::{Capacity, Config, KUBELET_VERSION};
 use crate::events::Kind;
+use crate::eviction::Pressure;
+use crate::eviction::thresholds::{DISK_PRESSURE, MEMORY_PRESSURE, PID_PRESSURE};
 use crate::lifecycle::status::seconds;
 use crate::shared::Shared;
 use crate::translate::container::chain;
@@ -42,9 +44,8 @@ const IMAGES_TOLD: usize = 50;
 /// Names of one image in the status.
 const NAMES_TOLD: usize = 5;
 
-/// Below these the node takes no more pods; upstream's defaults.
-const LEAST_MEMORY_BYTES: u64 = 100 << 20;
-const LEAST_DISK_SHARE: u64 = 10;
+/// Says that volumes are attached to this node by the controller, and not by the kubelet.
+const MANAGED_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
 /// Registers the node and tells its status until it has been taken once. Gives the node's uid.
 pub async fn register(shared: &Shared) -> String {
@@ -63,16 +64,23 @@ pub async fn register(shared: &Shared) -> String {
 async fn try_register(nodes: &Api<Node>, config: &Config) -> Result<String, kube::Error> {
     let name = &config.node_name;
     let labels = labels(config);
+    let annotations = BTreeMap::from([(MANAGED_ATTACH.to_owned(), "true".to_owned())]);
     if let Some(known) = nodes.get_opt(name).await? {
         let current = known.metadata.labels.clone().unwrap_or_default();
-        if labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
-            let patch = json!({ "metadata": { "labels": labels } });
+        let is_annotated = known.metadata.annotations.is_some_and(|all| all.contains_key(MANAGED_ATTACH));
+        if !is_annotated || labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
+            let patch = json!({ "metadata": { "labels": labels, "annotations": annotations } });
             nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
         }
         return Ok(known.metadata.uid.unwrap_or_default());
     }
     let node = Node {
-        metadata: ObjectMeta { name: Some(name.clone()), labels: Some(labels), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            name: Some(name.clone()),
+            labels: Some(labels),
+            annotations: Some(annotations),
+            ..ObjectMeta::default()
+        },
         spec: Some(NodeSpec {
             taints: Some(config.taints.clone()).filter(|taints| !taints.is_empty()),
             ..NodeSpec::default()
@@ -93,7 +101,14 @@ async fn try_register(nodes: &Api<Node>, config: &Config) -> Result<String, kube
 pub async fn keep_status(shared: Arc<Shared>, kubelet_port: u16, ready: watch::Sender<bool>) {
     let nodes = Api::<Node>::all(shared.config.client.clone());
     let mut told: Option<(NodeStatus, Duration)> = None;
+    let (mut pressure, node) = (shared.pressure.subscribe(), shared.cluster.node());
     loop {
+        // The node controller has written over what was told, while this node could not be heard.
+        if node.borrow().as_ref().and_then(|node| condition(node.status.as_ref()?, "Ready"))
+            == Some("Unknown")
+        {
+            told = None;
+        }
         let now = shared.config.clock.now();
         let mut status = look(&shared, kubelet_port, now).await;
         keep_transitions(&mut status, told.as_ref().map(|(status, _)| status));
@@ -130,8 +145,9 @@ pub async fn keep_status(shared: Arc<Shared>, kubelet_port: u16, ready: watch::S
                 Err(error) => tracing::warn!(error = chain(&error), "node status is not taken, trying on"),
             }
         }
-        tokio::time::sleep(if is_ready && told.is_some() { LOOK_EVERY } else { LOOK_EVERY_UNTIL_READY })
-            .await;
+        let pause = if is_ready && told.is_some() { LOOK_EVERY } else { LOOK_EVERY_UNTIL_READY };
+        // Whichever comes first.
+        let _ = tokio::time::timeout(pause, pressure.changed()).await;
     }
 }
 
@@ -200,7 +216,9 @@ async fn look(shared: &Shared, kubelet_port: u16, now: Timestamp) -> NodeStatus 
         |_| "containerd://unknown".to_owned(),
         |version| format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v')),
     );
+    let pressure = shared.pressure.borrow().clone();
     let readiness = match conditions {
+        _ if pressure.shutting_down => Err("node is shutting down".to_owned()),
         Ok(conditions) => readiness(&conditions),
         Err(error) => Err(format!("container runtime is down: {error}")),
     };
@@ -213,9 +231,9 @@ async fn look(shared: &Shared, kubelet_port: u16, now: Timestamp) -> NodeStatus 
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: config.node_name.clone() });
     NodeStatus {
         addresses: Some(addresses),
-        allocatable: Some(resources(&config.capacity)),
+        allocatable: Some(allocatable(config)),
         capacity: Some(resources(&config.capacity)),
-        conditions: Some(node_conditions(&machine, readiness, now)),
+        conditions: Some(node_conditions(&pressure, readiness, now)),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(kubelet_port) }),
         }),
@@ -239,9 +257,13 @@ async fn look(shared: &Shared, kubelet_port: u16, now: Timestamp) -> NodeStatus 
 }
 
 /// Of the features that upstream's `component-helpers/nodedeclaredfeatures` has names for, those that this kubelet
-/// has. Without `InPlacePodLevelResourcesVerticalScaling` and `RestartAllContainersOnContainerExits`: resources of
-/// a pod as a whole and rules for restarts are not looked at here.
-const DECLARED_FEATURES: [&str; 2] = ["ExtendWebSocketsToKubelet", "InPlacePodVerticalScalingInitContainers"];
+/// has.
+const DECLARED_FEATURES: [&str; 4] = [
+    "ExtendWebSocketsToKubelet",
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
 
 /// Facts of the machine, and of this node on it.
 struct Machine {
@@ -249,9 +271,6 @@ struct Machine {
     boot_id: String,
     kernel: String,
     os_image: String,
-    memory_available_bytes: u64,
-    disk_free_percent: u64,
-    pids_low: bool,
 }
 
 impl Machine {
@@ -261,20 +280,6 @@ impl Machine {
         let os_release = line("/etc/os-release");
         let os_image =
             os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux");
-        let available = line("/proc/meminfo").lines().find_map(|line| {
-            line.strip_prefix("MemAvailable:")?.trim().split(' ').next()?.parse::<u64>().ok()
-        });
-        let disk = nix::sys::statvfs::statvfs(&config.root_dir);
-        let disk_free_percent = disk.map_or(100, |fs| {
-            let bytes = |blocks: u64| blocks.saturating_mul(fs.fragment_size());
-            let offered = config.capacity.ephemeral_storage_bytes;
-            free_percent(bytes(fs.blocks_available()), bytes(fs.blocks()), offered)
-        });
-        let tasks = line("/proc/loadavg")
-            .split(' ')
-            .nth(3)
-            .and_then(|tasks| tasks.split('/').nth(1)?.parse::<u64>().ok());
-        let limit = line("/proc/sys/kernel/pid_max").parse::<u64>().unwrap_or(u64::MAX);
         Machine {
             // Several nodes may share a machine, and each must have an id of its own that outlives a restart.
             id: uuid::Uuid::new_v5(
@@ -285,18 +290,8 @@ impl Machine {
             boot_id: line("/proc/sys/kernel/random/boot_id"),
             kernel: line("/proc/sys/kernel/osrelease"),
             os_image: os_image.trim_matches('"').to_owned(),
-            memory_available_bytes: available.map_or(u64::MAX, |kib| kib * 1024),
-            disk_free_percent,
-            pids_low: tasks.is_some_and(|tasks| tasks > limit / 10 * 9),
         }
     }
-}
-
-/// How much of what the node offers is free. A node that offers a part of its disk is not short of it while that
-/// much is free, however full the rest is.
-fn free_percent(available_bytes: u64, disk_bytes: u64, offered_bytes: u64) -> u64 {
-    let offered_bytes = offered_bytes.min(disk_bytes).max(1);
-    u64::try_from(u128::from(available_bytes) * 100 / u128::from(offered_bytes)).unwrap_or(u64::MAX)
 }
 
 /// Whether the runtime can take pods, or what it lacks.
@@ -316,23 +311,11 @@ fn readiness(conditions: &[RuntimeCondition]) -> Result<(), String> {
     if missing.is_empty() { Ok(()) } else { Err(missing.join(", ")) }
 }
 
-fn node_conditions(machine: &Machine, readiness: Result<(), String>, now: Timestamp) -> Vec<NodeCondition> {
-    let pressure = |kind: &str, is: bool, what: &str| {
-        let (reason, message) = if is { ("Has", "has") } else { ("HasNo", "has no") };
-        let word = match kind {
-            "MemoryPressure" if !is => (
-                "KubeletHasSufficientMemory".to_owned(),
-                "kubelet has sufficient memory available".to_owned(),
-            ),
-            "DiskPressure" if !is => {
-                ("KubeletHasNoDiskPressure".to_owned(), "kubelet has no disk pressure".to_owned())
-            }
-            "PIDPressure" if !is => {
-                ("KubeletHasSufficientPID".to_owned(), "kubelet has sufficient PID available".to_owned())
-            }
-            _ => (format!("Kubelet{reason}{what}"), format!("kubelet {message} {what}")),
-        };
-        (kind.to_owned(), if is { "True" } else { "False" }, word.0, word.1)
+fn node_conditions(pressure: &Pressure, readiness: Result<(), String>, now: Timestamp) -> Vec<NodeCondition> {
+    let pressure = |kind: &str, without: (&str, &str), with: (&str, &str)| {
+        let (status, (reason, message)) =
+            if pressure.conditions.contains(kind) { ("True", with) } else { ("False", without) };
+        (kind.to_owned(), status, format!("KubeletHas{reason}"), format!("kubelet has {message}"))
     };
     let ready = match readiness {
         Ok(()) => (
@@ -344,9 +327,17 @@ fn node_conditions(machine: &Machine, readiness: Result<(), String>, now: Timest
         Err(message) => ("Ready".to_owned(), "False", "KubeletNotReady".to_owned(), message),
     };
     let rows = [
-        pressure("MemoryPressure", machine.memory_available_bytes < LEAST_MEMORY_BYTES, "InsufficientMemory"),
-        pressure("DiskPressure", machine.disk_free_percent < LEAST_DISK_SHARE, "DiskPressure"),
-        pressure("PIDPressure", machine.pids_low, "InsufficientPID"),
+        pressure(
+            MEMORY_PRESSURE,
+            ("SufficientMemory", "sufficient memory available"),
+            ("InsufficientMemory", "insufficient memory available"),
+        ),
+        pressure(DISK_PRESSURE, ("NoDiskPressure", "no disk pressure"), ("DiskPressure", "disk pressure")),
+        pressure(
+            PID_PRESSURE,
+            ("SufficientPID", "sufficient PID available"),
+            ("InsufficientPID", "insufficient PID available"),
+        ),
         ready,
     ];
     let at = Time(seconds(now));
@@ -402,8 +393,8 @@ fn resources(capacity: &Capacity) -> BTreeMap<String, Quantity> {
 }
 
 /// What a container's limit is when it set none, and the sum that pods may ask for.
-pub fn allocatable(capacity: &Capacity) -> BTreeMap<String, Quantity> {
-    resources(capacity)
+pub fn allocatable(config: &Config) -> BTreeMap<String, Quantity> {
+    resources(&config.machine.allocatable(&config.capacity))
 }
 
 fn image_list(mut images: Vec<Image>) -> Vec<ContainerImage> {
@@ -451,21 +442,6 @@ mod tests {
             ),
         ] {
             assert_eq!(readiness(&conditions), expected);
-        }
-    }
-
-    #[test]
-    fn disk_is_short_by_what_the_node_offers() {
-        const GIB: u64 = 1 << 30;
-        for (available, disk, offered, percent) in [
-            (20 * GIB, 250 * GIB, 250 * GIB, 8),
-            // More than the disk is no promise.
-            (20 * GIB, 250 * GIB, 500 * GIB, 8),
-            (20 * GIB, 250 * GIB, 20 * GIB, 100),
-            (GIB, 250 * GIB, 20 * GIB, 5),
-            (0, 0, 0, 0),
-        ] {
-            assert_eq!(free_percent(available, disk, offered), percent, "{available} of {disk}, {offered}");
         }
     }
 

@@ -1,6 +1,6 @@
 //! Words for pods: what the rest of this crate asks a pod document.
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodStatus};
 
 /// How a container of a pod behaves, which follows from the list it is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -14,15 +14,14 @@ pub enum Role {
     Ephemeral,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RestartPolicy {
-    Always,
-    OnFailure,
-    Never,
-}
-
 /// What a pod of which nothing is said gets before SIGKILL.
 pub const DEFAULT_GRACE_S: i64 = 30;
+
+/// The annotation that says where a pod is from: `file` for a static pod.
+pub const SOURCE: &str = "kubernetes.io/config.source";
+
+/// The priority of `system-cluster-critical`.
+const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// Questions to a pod; missing fields read as their defaults, since the API server filled them in.
 pub trait PodExt {
@@ -31,7 +30,16 @@ pub trait PodExt {
     fn uid(&self) -> &str;
     /// All containers with their roles: inits in order, then mains, then ephemeral ones.
     fn roles(&self) -> Vec<(Role, Container)>;
-    fn restart_policy(&self) -> RestartPolicy;
+    /// The same without the ephemeral ones, which have neither resources nor ports.
+    fn containers(&self) -> impl Iterator<Item = (Role, &Container)>;
+    /// From a file of this node. An annotation alone does not make it so: anybody may write one.
+    fn is_static(&self) -> bool;
+    /// Static, or of a system priority: the node gives up other pods for it.
+    fn is_critical(&self) -> bool;
+    /// A kubelet has told a status of it: it is past admission.
+    fn is_acknowledged(&self) -> bool;
+    /// Of the same namespace and name.
+    fn is_namesake(&self, other: &Pod) -> bool;
     fn is_deleted(&self) -> bool;
     /// Seconds between the stop signal and the kill, as the deletion or else the spec says.
     fn grace_s(&self) -> i64;
@@ -53,11 +61,6 @@ impl PodExt for Pod {
     }
     fn roles(&self) -> Vec<(Role, Container)> {
         let Some(spec) = &self.spec else { return Vec::new() };
-        let inits = spec.init_containers.iter().flatten().map(|init| {
-            let stays = init.restart_policy.as_deref() == Some("Always");
-            (if stays { Role::Sidecar } else { Role::Init }, init.clone())
-        });
-        let mains = spec.containers.iter().map(|main| (Role::Main, main.clone()));
         let ephemeral = spec.ephemeral_containers.iter().flatten().map(|one| {
             let container = Container {
                 args: one.args.clone(),
@@ -80,14 +83,27 @@ impl PodExt for Pod {
             };
             (Role::Ephemeral, container)
         });
-        inits.chain(mains).chain(ephemeral).collect()
+        self.containers().map(|(role, one)| (role, one.clone())).chain(ephemeral).collect()
     }
-    fn restart_policy(&self) -> RestartPolicy {
-        match self.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref()) {
-            Some("Never") => RestartPolicy::Never,
-            Some("OnFailure") => RestartPolicy::OnFailure,
-            _ => RestartPolicy::Always,
-        }
+    fn containers(&self) -> impl Iterator<Item = (Role, &Container)> {
+        let inits = self.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()).map(|init| {
+            let stays = init.restart_policy.as_deref() == Some("Always");
+            (if stays { Role::Sidecar } else { Role::Init }, init)
+        });
+        inits.chain(self.spec.iter().flat_map(|spec| &spec.containers).map(|main| (Role::Main, main)))
+    }
+    fn is_static(&self) -> bool {
+        let source = self.metadata.annotations.as_ref().and_then(|all| all.get(SOURCE));
+        self.metadata.resource_version.is_none() && source.is_some_and(|source| source == "file")
+    }
+    fn is_critical(&self) -> bool {
+        self.is_static() || self.spec().and_then(|spec| spec.priority) >= Some(CRITICAL_PRIORITY)
+    }
+    fn is_acknowledged(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.start_time.is_some())
+    }
+    fn is_namesake(&self, other: &Pod) -> bool {
+        (self.namespace(), self.name()) == (other.namespace(), other.name())
     }
     fn is_deleted(&self) -> bool {
         self.metadata.deletion_timestamp.is_some()
@@ -107,6 +123,13 @@ impl PodExt for Pod {
     fn spec(&self) -> Option<&PodSpec> {
         self.spec.as_ref()
     }
+}
+
+/// The statuses of all kinds of containers.
+pub fn container_statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
+    let lists =
+        [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];
+    lists.into_iter().flatten().flatten()
 }
 
 /// What makes a container another one: a running container whose mark differs is replaced.

@@ -1,18 +1,37 @@
-//! Whether an image is there, and getting it when it isn't.
+//! Whether an image is there and the pod may use it, and getting it otherwise ("Images" in the documentation).
+//!
+//! Not here: credential provider plug-ins, and removing images.
 
-use std::collections::BTreeMap;
+pub mod access;
+mod credentials;
+pub mod volume;
 
-use base64::Engine;
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Container, Pod, Secret};
+use k8s_openapi::api::core::v1::Pod;
+use node_runtime::CriError;
 use node_runtime::cri::{AuthConfig, Image};
-use node_runtime::{Cri, CriError};
-use serde::Deserialize;
 
-use crate::cluster::Cluster;
+use crate::events::Kind;
 use crate::pod::PodExt;
+use crate::shared::Shared;
 
-/// What is to be done about a container's image.
+/// An image as a container or a volume asks for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Wanted {
+    pub reference: String,
+    policy: String,
+}
+
+impl Wanted {
+    /// Without a policy, as in a static pod, the API's default: `latest` is always pulled.
+    pub fn new(reference: Option<&str>, policy: Option<&str>) -> Wanted {
+        let reference = reference.unwrap_or_default();
+        let is_latest = reference.ends_with(":latest") || untagged(reference) == reference;
+        let policy = policy.unwrap_or(if is_latest { "Always" } else { "IfNotPresent" });
+        Wanted { reference: reference.to_owned(), policy: policy.to_owned() }
+    }
+}
+
+/// What is to be done about an image.
 #[derive(Debug)]
 pub enum Presence {
     Here(Box<Image>),
@@ -21,47 +40,67 @@ pub enum Presence {
     Refused(&'static str, String),
 }
 
-/// Looks whether the node has the image, and whether the policy lets it be pulled.
-pub async fn presence(cri: &Cri, container: &Container, just_pulled: bool) -> Result<Presence, CriError> {
-    let name = container.image.as_deref().unwrap_or_default();
+/// Looks whether the node has the image for this pod, and whether the policy lets it be pulled.
+pub async fn presence(
+    shared: &Shared,
+    pod: &Pod,
+    wanted: &Wanted,
+    just_pulled: bool,
+) -> Result<Presence, CriError> {
+    let Wanted { reference: name, policy } = wanted;
     if !is_reference(name) {
         let message = format!("Failed to apply default image tag \"{name}\": couldn't parse image name");
         return Ok(Presence::Refused("InvalidImageName", message));
     }
-    let policy = container.image_pull_policy.as_deref().unwrap_or("IfNotPresent");
     if policy == "Always" && !just_pulled {
         return Ok(Presence::MustPull);
     }
-    Ok(match cri.image_status(name).await? {
-        Some(image) => Presence::Here(Box::new(image)),
-        None if policy == "Never" => {
-            let message = format!("Container image \"{name}\" is not present with pull policy of Never");
-            Presence::Refused("ErrImageNeverPull", message)
-        }
-        None => Presence::MustPull,
-    })
+    let access = &shared.image_access;
+    if let Some(image) = shared.cri.image_status(name).await?
+        && (access.allows(&image, &[]) || access.allows(&image, &credentials_of(shared, pod, name).await))
+    {
+        return Ok(Presence::Here(Box::new(image)));
+    }
+    if policy == "Never" {
+        let message = format!("Container image \"{name}\" is not present with pull policy of Never");
+        return Ok(Presence::Refused("ErrImageNeverPull", message));
+    }
+    Ok(Presence::MustPull)
 }
 
 /// Fetches an image, with the pod's credentials for its registry if it has some, else with none.
-pub async fn pull(cri: &Cri, cluster: &Cluster, pod: &Pod, image: &str) -> Result<String, String> {
-    let registry = registry_of(image);
-    let mut credentials = Vec::new();
-    for secret in pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten()) {
-        // A secret that is missing is passed over, as upstream does: the image may be public.
-        if let Ok(Some(secret)) = cluster.secret_now(pod.namespace(), &secret.name).await {
-            credentials.extend(credentials_for(&secret, &registry));
-        }
-    }
+pub async fn pull(shared: &Shared, pod: &Pod, image: &str) -> Result<(), String> {
+    let repository = repository(image);
+    let credentials = credentials_of(shared, pod, image).await;
     let mut failure = String::new();
-    let tries: Vec<Option<AuthConfig>> =
-        if credentials.is_empty() { vec![None] } else { credentials.into_iter().map(Some).collect() };
-    for auth in tries {
-        match cri.pull_image(image, auth).await {
-            Ok(reference) => return Ok(reference),
+    for auth in credentials.iter().map(Some).chain(credentials.is_empty().then_some(None)) {
+        shared.image_access.begin(&repository, auth)?;
+        let pulled = shared.cri.pull_image(image, auth.cloned()).await;
+        shared.image_access.finish(&repository, auth, pulled.as_deref().ok())?;
+        match pulled {
+            Ok(_) => return Ok(()),
             Err(error) => failure = error.message,
         }
     }
     Err(failure)
+}
+
+async fn credentials_of(shared: &Shared, pod: &Pod, image: &str) -> Vec<AuthConfig> {
+    let mut found = Vec::new();
+    for name in pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten()).map(|one| &one.name)
+    {
+        match shared.cluster.secret_now(pod.namespace(), name).await {
+            Ok(Some(secret)) => found.extend(credentials::of(&secret, &repository(image))),
+            // The image may be public.
+            Ok(None) | Err(_) => {
+                let message = format!(
+                    "Unable to retrieve some image pull secrets ({name}); attempting to pull the image may not succeed."
+                );
+                shared.events.pod(pod, None, Kind::Warning, "FailedToRetrieveImagePullSecret", message);
+            }
+        }
+    }
+    found
 }
 
 /// Something that could be an image's name: containerd has the last word.
@@ -70,8 +109,7 @@ fn is_reference(name: &str) -> bool {
     let allowed = |byte: u8| {
         byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-' | b'/' | b':' | b'[' | b']')
     };
-    let repository =
-        path.rsplit_once(':').map_or(path, |(left, right)| if right.contains('/') { path } else { left });
+    let repository = untagged(name);
     let after_host = repository
         .split_once('/')
         .map_or(repository, |(host, rest)| if host.contains(['.', ':']) { rest } else { repository });
@@ -82,113 +120,40 @@ fn is_reference(name: &str) -> bool {
         && !path.ends_with(['/', ':'])
 }
 
-/// The host that an image comes from; Docker Hub unless the first part names one.
-fn registry_of(image: &str) -> String {
-    match image.split_once('/') {
-        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host.to_owned(),
-        _ => "docker.io".to_owned(),
+/// Without tag and digest.
+fn untagged(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or_default();
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
+}
+
+/// `host/path`; the host is Docker Hub unless the first part names one.
+fn repository(image: &str) -> String {
+    let name = untagged(image);
+    let name = name.strip_prefix("docker.io/").or(name.strip_prefix("index.docker.io/")).unwrap_or(name);
+    match name.split_once('/') {
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => name.to_owned(),
+        Some(_) => format!("docker.io/{name}"),
+        None => format!("docker.io/library/{name}"),
     }
-}
-
-#[derive(Deserialize)]
-struct DockerConfig {
-    #[serde(default)]
-    auths: BTreeMap<String, DockerAuth>,
-}
-
-#[derive(Deserialize)]
-struct DockerAuth {
-    #[serde(default)]
-    username: String,
-    #[serde(default)]
-    password: String,
-    #[serde(default)]
-    auth: String,
-}
-
-/// The entries of a pull secret that are for this registry.
-fn credentials_for(secret: &Secret, registry: &str) -> Vec<AuthConfig> {
-    let data = secret.data.as_ref();
-    let parsed = match (
-        data.and_then(|data| data.get(".dockerconfigjson")),
-        data.and_then(|data| data.get(".dockercfg")),
-    ) {
-        (Some(ByteString(bytes)), _) => {
-            serde_json::from_slice::<DockerConfig>(bytes).map(|config| config.auths)
-        }
-        (None, Some(ByteString(bytes))) => serde_json::from_slice::<BTreeMap<String, DockerAuth>>(bytes),
-        (None, None) => return Vec::new(),
-    };
-    let Ok(auths) = parsed else { return Vec::new() };
-    let is_for = |server: &str| {
-        let host = server
-            .trim_start_matches("https://")
-            .trim_start_matches("http://")
-            .split('/')
-            .next()
-            .unwrap_or_default();
-        host == registry
-            || (registry == "docker.io" && matches!(host, "index.docker.io" | "registry-1.docker.io"))
-    };
-    auths
-        .into_iter()
-        .filter(|(server, _)| is_for(server))
-        .map(|(server, entry)| {
-            let decoded = base64::engine::general_purpose::STANDARD.decode(&entry.auth).unwrap_or_default();
-            let decoded = String::from_utf8_lossy(&decoded).into_owned();
-            let (user, password) = decoded.split_once(':').unwrap_or(("", ""));
-            let or = |own: String, other: &str| if own.is_empty() { other.to_owned() } else { own };
-            AuthConfig {
-                username: or(entry.username, user),
-                password: or(entry.password, password),
-                server_address: server,
-                ..AuthConfig::default()
-            }
-        })
-        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
-    fn names_and_registries() {
-        for (image, fine, registry) in [
-            ("busybox", true, "docker.io"),
-            ("library/busybox:1", true, "docker.io"),
-            ("roadstead.local/demo:1", true, "roadstead.local"),
-            ("localhost:5000/a/b@sha256:00", true, "localhost:5000"),
-            ("Registry.Example.org/a", true, "Registry.Example.org"),
-            ("Busybox", false, "docker.io"),
-            ("", false, "docker.io"),
-            ("a b", false, "docker.io"),
-            ("demo:", false, "docker.io"),
+    fn a_name_tells_the_repository_and_the_default_policy() {
+        for (image, expected, policy) in [
+            ("busybox", "docker.io/library/busybox", "Always"),
+            ("library/busybox:1", "docker.io/library/busybox", "IfNotPresent"),
+            ("roadstead.local/demo:latest", "roadstead.local/demo", "Always"),
+            ("localhost:5000/a/b@sha256:00", "localhost:5000/a/b", "IfNotPresent"),
+            ("Registry.Example.org:1/a", "Registry.Example.org:1/a", "Always"),
         ] {
-            assert_eq!(is_reference(image), fine, "{image:?}");
-            assert_eq!(registry_of(image), registry, "{image:?}");
+            assert!(is_reference(image), "{image}");
+            assert_eq!(repository(image), expected);
+            assert_eq!(Wanted::new(Some(image), None).policy, policy, "{image}");
         }
-    }
-
-    #[test]
-    fn credentials_are_those_of_the_registry() {
-        let config = json!({ "auths": {
-            "https://index.docker.io/v1/": { "auth": base64::engine::general_purpose::STANDARD.encode("hub:p1") },
-            "registry.example.org": { "username": "u", "password": "p2" },
-        } });
-        let data =
-            BTreeMap::from([(".dockerconfigjson".to_owned(), ByteString(config.to_string().into_bytes()))]);
-        let secret = Secret { data: Some(data), ..Secret::default() };
-        for (registry, expected) in [
-            ("docker.io", vec![("hub", "p1")]),
-            ("registry.example.org", vec![("u", "p2")]),
-            ("other.example.org", vec![]),
-        ] {
-            let found = credentials_for(&secret, registry);
-            let pairs: Vec<_> =
-                found.iter().map(|one| (one.username.as_str(), one.password.as_str())).collect();
-            assert_eq!(pairs, expected, "{registry}");
-        }
+        assert_eq!(["Busybox", "", "a b", "demo:"].map(is_reference), [false; 4]);
     }
 }

@@ -11,5 +11,6 @@ pub mod observed;
 pub mod plan;
 pub mod probing;
 pub mod recall;
+pub mod restart;
 pub mod status;
 pub mod worker;

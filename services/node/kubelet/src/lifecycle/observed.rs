@@ -21,6 +21,7 @@ pub mod label {
     pub const MESSAGE_PATH: &str = "io.kubernetes.container.terminationMessagePath";
     pub const MESSAGE_POLICY: &str = "io.kubernetes.container.terminationMessagePolicy";
     pub const GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
+    pub const RUN: &str = "dev.roadstead.container.run";
 }
 
 /// How much of a termination message is kept, and how much log stands in for one.
@@ -32,7 +33,7 @@ const MESSAGE_LOG_LINES: usize = 80;
 pub struct Observed {
     /// Newest first.
     pub sandboxes: Vec<Sandbox>,
-    /// Newest first.
+    /// Of each name, the newest first.
     pub containers: Vec<Seen>,
 }
 
@@ -53,6 +54,8 @@ pub struct Seen {
     pub sandbox: String,
     /// How often the container was started before.
     pub attempt: u32,
+    /// How often all containers of the pod were restarted before ([`super::restart`]).
+    pub run: u32,
     pub mark: String,
     pub image: String,
     pub image_ref: String,
@@ -156,8 +159,9 @@ pub async fn look(cri: &Cri, uid: &str, logs: &Path, exited: &mut Exited) -> Res
         }
         observed.containers.push(seen);
     }
-    observed.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.created_ns, sandbox.attempt)));
-    observed.containers.sort_by_key(|seen| std::cmp::Reverse((seen.created_ns, seen.attempt)));
+    // By their numbers: the clock may have been set back between two of them.
+    observed.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_ns)));
+    observed.containers.sort_by_key(|seen| std::cmp::Reverse((seen.attempt, seen.created_ns)));
     let kept: BTreeMap<&str, ()> = observed.containers.iter().map(|seen| (seen.id.as_str(), ())).collect();
     exited.retain(|id, _| kept.contains_key(id.as_str()));
     Ok(observed)
@@ -170,6 +174,7 @@ async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
         ContainerState::ContainerCreated => State::Created,
         ContainerState::ContainerRunning => State::Running { started: moment(status.started_at) },
         ContainerState::ContainerUnknown => State::Unknown,
+        ContainerState::ContainerExited if was_interrupted(&status) => State::Created,
         ContainerState::ContainerExited => {
             let (reason, code) = (status.reason.clone(), status.exit_code);
             let reason = if !reason.is_empty() {
@@ -192,6 +197,7 @@ async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
         name: status.labels.get(label::CONTAINER).cloned().unwrap_or(meta.name),
         sandbox: sandbox.to_owned(),
         attempt: note(label::RESTART_COUNT).parse().unwrap_or(meta.attempt),
+        run: note(label::RUN).parse().unwrap_or(0),
         mark: note(label::HASH),
         image: status.image.clone().map(|image| image.image).unwrap_or_default(),
         image_ref: status.image_ref.clone(),
@@ -199,6 +205,13 @@ async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
         state,
         id: status.id,
     }
+}
+
+/// The kubelet that asked for its start went away before there was a process: no failure of the container's.
+fn was_interrupted(status: &ContainerStatus) -> bool {
+    status.reason == "StartError"
+        && status.message.contains("context canceled")
+        && !status.message.starts_with("failed to start")
 }
 
 /// The termination message: the file that the container wrote, or the end of its log if it may stand in.

@@ -1,4 +1,5 @@
-//! What the cluster was told of containers that the runtime no longer has.
+//! The pod's status as a memory: of what an earlier kubelet knew ([`adopt`]), and of containers that the runtime no
+//! longer has ([`recall`]).
 //!
 //! A runtime may lose its containers: its folder was emptied, its machine came back without them. The pod's
 //! status still says that they ran, and it is the only memory there is: without it, a pod that must run once
@@ -8,22 +9,55 @@
 //! Upstream's counterpart is `convertToAPIContainerStatuses` in `pkg/kubelet/kubelet_pods.go`.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, PodStatus};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
 
+use crate::lifecycle::memory::{End, Memory};
 use crate::lifecycle::observed::{Exit, Observed, Seen, State};
+use crate::lifecycle::status::conditions::is_disruption;
+use crate::pod::{PodExt, container_statuses};
+use crate::resources::amounts::pod_level;
+use crate::resources::resize::InProgress;
 
 /// Why a container ended whose end nobody saw, in upstream's words.
-const UNKNOWN: &str = "ContainerStatusUnknown";
-const UNKNOWN_MESSAGE: &str = "The container could not be located when the pod was terminated";
-const UNKNOWN_CODE: i32 = 137;
+pub const UNKNOWN: &str = "ContainerStatusUnknown";
+pub const UNKNOWN_MESSAGE: &str = "The container could not be located when the pod was terminated";
+pub const UNKNOWN_CODE: i32 = 137;
 
 /// The scheme of container ids in a status.
 pub const SCHEME: &str = "containerd://";
 
+/// Fills a new worker's memory. A pod must not turn unready only because nobody has asked it yet, nor come back to
+/// life in the middle of its eviction.
+pub fn adopt(pod: &Pod, seen: &Observed, memory: &mut Memory) {
+    memory.given_to_pod = pod_level(pod).cloned();
+    for (_, container) in pod.containers() {
+        if let Some(one) = seen.latest(&container.name) {
+            memory.given.insert(one.id.clone(), container.resources.clone().unwrap_or_default());
+        }
+    }
+    let Some(status) = &pod.status else { return };
+    for one in container_statuses(status) {
+        let Some(id) = one.container_id.as_deref().and_then(|id| id.strip_prefix(SCHEME)) else { continue };
+        let probed = memory.probes.entry(id.to_owned()).or_default();
+        probed.startup = one.started.filter(|started| *started);
+        probed.readiness = one.ready.then_some(true);
+    }
+    let conditions = status.conditions.as_deref().unwrap_or_default();
+    let resize = conditions.iter().find(|one| one.type_ == "PodResizeInProgress");
+    memory.resize_in_progress =
+        resize.map(|one| InProgress { generation: one.observed_generation, trouble: None });
+    let disruption = conditions.iter().any(is_disruption);
+    if let Some(reason) = status.reason.as_ref().filter(|reason| disruption || *reason == "Evicted") {
+        memory.end.get_or_insert(End {
+            disruption,
+            ..End::new(reason, status.message.clone().unwrap_or_default())
+        });
+    }
+}
+
 /// Adds to `seen` one ended container for each name that `told` has a container of and the runtime has not.
 pub fn recall(seen: &mut Observed, told: &PodStatus, now: Timestamp) {
-    let lists = [&told.init_container_statuses, &told.container_statuses, &told.ephemeral_container_statuses];
-    for one in lists.into_iter().flatten().flatten() {
+    for one in container_statuses(told) {
         if seen.latest(&one.name).is_none()
             && let Some(ended) = ended(one, now)
         {
@@ -54,6 +88,7 @@ fn ended(one: &ContainerStatus, now: Timestamp) -> Option<Seen> {
         // None that can be run in.
         sandbox: String::new(),
         attempt: u32::try_from(one.restart_count).unwrap_or(0),
+        run: 0,
         mark: String::new(),
         image: one.image.clone(),
         image_ref: one.image_id.clone(),

@@ -2,7 +2,7 @@
 //!
 //! Every wake-up (a changed document, a container that ended, a probe's verdict, a timer) leads to the same loop.
 //! What takes long (pulls, hooks, graceful stops) runs beside it and leaves its result in [`Memory`].
-//! Acting is in [`crate::lifecycle::execute`], deciding in [`crate::lifecycle::plan`].
+//! Acting is in [`super::execute`], deciding in [`super::plan`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,20 +10,26 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 
+use super::execute::{execute, field};
+use super::memory::{End, Memory};
+use super::observed::{Exited, Observed, look};
+use super::plan::{self, Action, Plan};
+use super::probing::schedule::{ProbeKind, keep_probing};
+use super::recall::{self, recall};
+use super::status::writer::StatusWriter;
+use super::status::{self, Facts};
+use crate::admission;
 use crate::events::Kind;
-use crate::lifecycle::memory::{End, Hook, Memory};
-use crate::lifecycle::observed::{Exited, Observed, look};
-use crate::lifecycle::plan::{self, Action, Plan, is_started};
-use crate::lifecycle::probing::{self, ProbeKind, Whom};
-use crate::lifecycle::recall::{SCHEME, recall};
-use crate::lifecycle::status::writer::StatusWriter;
-use crate::lifecycle::status::{Facts, status};
-use crate::pod::{PodExt, Role};
+use crate::pod::PodExt;
+use crate::pods::Pods;
+use crate::resources::resize::{Allocation, InProgress};
 use crate::shared::Shared;
+use crate::translate::container::chain;
 
 /// The longest a worker sleeps: whatever was missed is found then.
 const RESYNC: Duration = Duration::from_secs(60);
@@ -31,12 +37,14 @@ const RESYNC: Duration = Duration::from_secs(60);
 /// Pause after a round that got nowhere, so that a runtime that is away is not hammered.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
 
-/// What the cluster wants of this pod.
+/// What is wanted of this pod.
 #[derive(Debug, Clone)]
 pub struct Desired {
     pub pod: Arc<Pod>,
     /// The document no longer exists.
     pub gone: bool,
+    /// Where the status of a static pod goes, while the cluster has a mirror of it.
+    pub mirror: Option<Arc<Pod>>,
 }
 
 /// What a worker last saw, for the kubelet's server.
@@ -59,202 +67,258 @@ pub struct Worker {
     pub memory: Arc<Mutex<Memory>>,
     pub nudge: Arc<Notify>,
     pub status: StatusWriter,
-    pub deletion_asked: Option<Timestamp>,
+    /// By the monotonic clock.
+    pub deletion_asked: Option<Duration>,
+    /// By container id.
+    pub probers: HashMap<(String, ProbeKind), AbortHandle>,
+    /// By container name.
+    pub pulls: HashMap<String, AbortHandle>,
+    beside: JoinSet<()>,
     desired: watch::Receiver<Desired>,
+    /// As it was in the last round.
+    document: Arc<Pod>,
+    allocation: Allocation,
     view: watch::Sender<View>,
     exited: Exited,
-    probers: HashMap<(String, ProbeKind), AbortHandle>,
-    adopted: bool,
+    /// The pod was taken over, admitted or refused.
+    received: bool,
+}
+
+enum Round {
+    /// Something was done: look again at once.
+    Progress,
+    Wait(Duration),
+    Finished,
 }
 
 impl Worker {
-    /// A worker for a new pod, and the handle to reach it. [`Worker::run`] ends when nothing is left of the pod.
+    /// A worker for a new pod, and the handle to reach it.
     pub fn new(shared: Arc<Shared>, pod: Arc<Pod>) -> (Worker, Handle) {
-        let (desired_to, desired) = watch::channel(Desired { pod, gone: false });
+        let (desired_to, desired) = watch::channel(Desired { pod: pod.clone(), gone: false, mirror: None });
         let (view, view_from) = watch::channel(View::default());
-        let nudge = Arc::new(Notify::new());
+        let handle =
+            Handle { desired: desired_to, nudge: Arc::default(), view: view_from, memory: Arc::default() };
+        let allocation = Allocation::reported(&pod);
+        // At once, so that no newcomer is given its room.
+        if pod.is_acknowledged() && !pod.is_terminal() {
+            shared.ledger.restore(&allocation.applied_to(&pod));
+        }
         let worker = Worker {
-            status: StatusWriter::start(&shared),
-            memory: Arc::default(),
-            nudge: nudge.clone(),
+            status: StatusWriter::start(shared.config.client.clone()),
+            memory: handle.memory.clone(),
+            nudge: handle.nudge.clone(),
             deletion_asked: None,
+            probers: HashMap::new(),
+            pulls: HashMap::new(),
+            beside: JoinSet::new(),
             desired,
+            document: pod,
+            allocation,
             view,
             exited: Exited::new(),
-            probers: HashMap::new(),
-            adopted: false,
+            received: false,
             shared,
         };
-        let memory = worker.memory.clone();
-        (worker, Handle { desired: desired_to, nudge, view: view_from, memory })
+        (worker, handle)
     }
 
-    pub async fn run(mut self) {
+    /// Ends when nothing is left of the pod.
+    pub async fn run(mut self, pods: &Pods) {
         loop {
-            let Desired { pod, gone } = self.desired.borrow_and_update().clone();
-            let pod = if gone { removed(&pod) } else { pod };
-            let again = match self.round(&pod, gone).await {
+            let mut room = self.shared.ledger.changes();
+            // Boxed, since a round takes many kilobytes that an idle pod should not keep.
+            let again = match Box::pin(self.round(pods)).await {
                 Round::Progress => continue,
                 Round::Finished => break,
                 Round::Wait(again) => again,
             };
+            let wants_room = self.memory.lock().resize_pending.is_some();
             tokio::select! {
-                changed = self.desired.changed() => {
-                    if changed.is_err() {
-                        break;
-                    }
-                }
+                Ok(()) = self.desired.changed() => {}
+                Ok(()) = room.changed(), if wants_room => {}
+                Some(_) = self.beside.join_next() => {}
                 () = self.nudge.notified() => {}
                 () = tokio::time::sleep(again) => {}
             }
         }
     }
 
-    async fn round(&mut self, pod: &Arc<Pod>, gone: bool) -> Round {
-        let seen = look(&self.shared.cri, pod.uid(), &self.shared.around.logs, &mut self.exited).await;
-        let mut seen = match seen {
-            Ok(seen) => seen,
-            Err(error) => {
-                tracing::warn!(pod = pod.name(), namespace = pod.namespace(), %error, "runtime does not answer");
-                return Round::Wait(AFTER_FAILURE);
-            }
+    /// Runs a task beside the worker, which looks again when it is done. It ends with the worker at the latest.
+    pub fn beside(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        self.beside.spawn(task)
+    }
+
+    async fn round(&mut self, pods: &Pods) -> Round {
+        let desired = self.desired.borrow_and_update().clone();
+        let (shared, document) = (self.shared.clone(), &desired.pod);
+        let stalled = |what: &str, error: &dyn std::error::Error| {
+            tracing::warn!(
+                pod = document.name(),
+                namespace = document.namespace(),
+                error = chain(error),
+                "{what}"
+            );
+            Round::Wait(AFTER_FAILURE)
         };
-        let now = self.shared.config.clock.now();
-        // What the API server has may lag behind what it was told.
-        if let Some(told) = self.status.last().or(pod.status.as_ref()) {
+        let mut seen = match look(&shared.cri, document.uid(), &shared.around.logs, &mut self.exited).await {
+            Ok(seen) => seen,
+            Err(error) => return stalled("runtime does not answer", &error),
+        };
+        if !self.received
+            && let Err(error) = self.receive(pods, &self.working_copy(&desired), &seen).await
+        {
+            return stalled("admission waits for the Node", &error);
+        }
+        self.follow(document);
+        self.allocate(document);
+        let pod = &Arc::new(self.working_copy(&desired));
+        let now = shared.config.clock.now();
+        if let Some(told) = &pod.status {
             recall(&mut seen, told, now);
         }
-        let plan = {
-            let mut memory = self.memory.lock();
-            if !std::mem::replace(&mut self.adopted, true) {
-                adopt(pod, &seen, &mut memory);
-            }
-            forget_gone(&seen, &mut memory);
-            end_if_late(pod, &mut memory, now);
-            if pod.is_deleted() || memory.end.is_some() {
-                memory.ending_since.get_or_insert(now);
-            }
-            plan::plan(pod, &seen, &memory, now)
-        };
-        self.keep_probing(pod, &seen);
-        self.tell(pod, &seen, &plan, now, gone);
+        let (plan, status) = self.decide(pod, &seen, now);
+        keep_probing(self, pod, &seen);
+        self.tell(&desired, &seen, status);
 
-        if gone && plan.actions == [Action::ConfirmDeletion] {
+        if desired.gone && plan.actions == [Action::ConfirmDeletion] {
             return if self.remove_traces(pod, &seen).await {
                 Round::Finished
             } else {
                 Round::Wait(AFTER_FAILURE)
             };
         }
-        let mut progress = false;
         for action in &plan.actions {
             tracing::debug!(pod = pod.name(), namespace = pod.namespace(), ?action, "next step");
-            let done = crate::lifecycle::execute::execute(self, pod, &seen, action).await;
-            progress |= done;
             // What comes after a step that failed was planned for a world where it didn't.
-            if !done {
-                break;
+            if !execute(self, pod, &seen, action).await {
+                return Round::Wait(AFTER_FAILURE);
             }
         }
-        if progress {
+        if !plan.actions.is_empty() {
             return Round::Progress;
         }
-        let timer = plan.again_at.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
-        let limit = if plan.actions.is_empty() { RESYNC } else { AFTER_FAILURE };
-        Round::Wait(timer.map_or(limit, |timer| timer.min(limit)).max(Duration::from_millis(10)))
+        let timer =
+            plan.again_at.map_or(RESYNC, |at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
+        Round::Wait(timer.clamp(Duration::from_millis(10), RESYNC))
+    }
+
+    /// The pod as this node has it: with the resources it was allocated, and the status it was last given, behind
+    /// which the API server may lag.
+    fn working_copy(&self, desired: &Desired) -> Pod {
+        let mut pod = self.allocation.applied_to(&desired.pod);
+        if desired.gone {
+            pod.metadata.deletion_timestamp.get_or_insert(Time(Timestamp::UNIX_EPOCH));
+        }
+        let told = &self.view.borrow().status;
+        if told.phase.is_some() {
+            pod.status = Some(status::merged(&pod, told));
+        }
+        pod
+    }
+
+    /// Takes over a pod from an earlier kubelet, or decides on a new one.
+    async fn receive(&mut self, pods: &Pods, pod: &Pod, seen: &Observed) -> Result<(), kube::Error> {
+        let shared = &self.shared;
+        if pod.is_acknowledged() || pod.is_terminal() || pod.is_deleted() {
+            // In the ledger already, or in need of nothing.
+        } else if !seen.sandboxes.is_empty() {
+            shared.ledger.restore(pod);
+        } else if let Some(refusal) = admission::admit(shared, pods, pod).await? {
+            shared.events.pod(pod, None, Kind::Warning, &refusal.reason, &refusal.message);
+            self.memory.lock().end =
+                Some(End { message: format!("Pod was rejected: {}", refusal.message), ..refusal });
+        }
+        recall::adopt(pod, seen, &mut self.memory.lock());
+        self.received = true;
+        Ok(())
+    }
+
+    /// Drops the waiting that a change of the document has made pointless.
+    fn follow(&mut self, new: &Arc<Pod>) {
+        let old = std::mem::replace(&mut self.document, new.clone());
+        let mut memory = self.memory.lock();
+        for ((_, old), (_, new)) in old.containers().zip(new.containers()) {
+            if old.image != new.image {
+                self.pulls.remove(&new.name).inspect(|pull| pull.abort());
+                memory.images.remove(&new.name);
+            }
+            if old != new {
+                memory.restarts.remove(&new.name);
+            }
+        }
+        if old.metadata.labels != new.metadata.labels || old.metadata.annotations != new.metadata.annotations
+        {
+            memory.refresh_volumes();
+        }
+    }
+
+    /// Asks for room if the document wants other resources than the pod has.
+    fn allocate(&mut self, document: &Pod) {
+        let (shared, mut memory) = (&self.shared, self.memory.lock());
+        let (wanted, waited) = (Allocation::desired(document), memory.resize_pending.take());
+        if memory.ending_since.is_some() {
+            return;
+        }
+        if !wanted.is_same(&self.allocation) {
+            if let Err(pending) = shared.ledger.resize(document, &admission::allocatable(shared)) {
+                if waited.as_ref() != Some(&pending) {
+                    let message = format!("Pod resize {}: {}", pending.reason, pending.message);
+                    shared.events.pod(
+                        document,
+                        None,
+                        Kind::Warning,
+                        &format!("Resize{}", pending.reason),
+                        message,
+                    );
+                }
+                memory.resize_pending = Some(pending);
+                return;
+            }
+            shared.events.pod(document, None, Kind::Normal, "ResizeStarted", "Pod resize started");
+            memory.resize_in_progress =
+                Some(InProgress { generation: document.metadata.generation, trouble: None });
+            memory.refresh_volumes();
+        }
+        self.allocation = wanted;
+    }
+
+    /// Brings the memory up to this look, and makes plan and status of one and the same state of it.
+    fn decide(&self, pod: &Pod, seen: &Observed, now: Timestamp) -> (Plan, PodStatus) {
+        let (shared, mut memory) = (&self.shared, self.memory.lock());
+        memory.follow_clock(now, shared.config.clock.monotonic());
+        memory.forget_gone(seen);
+        if !plan::is_ending(pod, seen, &memory) && plan::deadline(pod).is_some_and(|deadline| deadline <= now)
+        {
+            let end =
+                End::new("DeadlineExceeded", "Pod was active on the node longer than the specified deadline");
+            shared.events.pod(pod, None, Kind::Normal, &end.reason, &end.message);
+            memory.end = Some(end);
+        }
+        if plan::is_ending(pod, seen, &memory) {
+            memory.ending_since.get_or_insert(now);
+            self.pulls.values().for_each(AbortHandle::abort);
+        }
+        let plan = plan::plan(pod, seen, &memory, now);
+        for (name, _) in plan.waiting.iter().filter(|(_, (reason, _))| reason == "CrashLoopBackOff") {
+            let whose = format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid());
+            let message = format!("Back-off restarting failed container {name} in pod {whose}");
+            shared.events.pod(pod, field(pod, name), Kind::Warning, "BackOff", message);
+        }
+        let status = status::status(pod, seen, &memory, &plan, &Facts { host_ips: shared.host_ips(), now });
+        (plan, status)
     }
 
     /// Tells the cluster and the server what this look found.
-    fn tell(&mut self, pod: &Arc<Pod>, seen: &Observed, plan: &Plan, now: Timestamp, gone: bool) {
-        let facts = Facts { host_ips: self.shared.host_ips(), now };
-        // What the API server has may lag behind what it was told.
-        let mut latest = (**pod).clone();
-        if let Some(told) = self.status.last() {
-            merge_told(&mut latest, told);
+    fn tell(&self, desired: &Desired, seen: &Observed, status: PodStatus) {
+        // Before the scheduler hears of it and sends the next pod.
+        if desired.gone || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            self.shared.ledger.release(desired.pod.uid());
         }
-        let status = status(&latest, seen, &self.memory.lock(), plan, &facts);
-        if !gone {
-            self.status.set(pod.clone(), status.clone());
+        let document = if desired.pod.is_static() { desired.mirror.as_ref() } else { Some(&desired.pod) };
+        if let Some(document) = document.filter(|_| !desired.gone) {
+            self.status.set(document.clone(), status.clone());
         }
         self.view.send_replace(View { seen: seen.clone(), status });
-    }
-
-    /// Starts and ends probes, so that exactly the running containers are asked.
-    fn keep_probing(&mut self, pod: &Arc<Pod>, seen: &Observed) {
-        let memory = self.memory.lock().clone();
-        let ending = pod.is_deleted() || memory.end.is_some();
-        let ip = seen.sandboxes.first().and_then(|sandbox| sandbox.ips.first().cloned());
-        let ip = if pod.is_host_network() { self.shared.host_ips().first().cloned() } else { ip };
-        let mut wanted = HashMap::new();
-        for (role, container) in pod.roles() {
-            let Some(one) = seen.latest(&container.name).filter(|one| one.is_running()) else { continue };
-            if !matches!(role, Role::Main | Role::Sidecar) {
-                continue;
-            }
-            let stopping = ending || memory.stopping.contains_key(&one.id);
-            let started = is_started(&container, one, &memory);
-            let probed = memory.probes.get(&one.id).copied().unwrap_or_default();
-            for (kind, probe, due) in [
-                (ProbeKind::Startup, &container.startup_probe, !stopping && probed.startup.is_none()),
-                (
-                    ProbeKind::Liveness,
-                    &container.liveness_probe,
-                    !stopping && started && probed.liveness != Some(false),
-                ),
-                (ProbeKind::Readiness, &container.readiness_probe, started),
-            ] {
-                if let (Some(probe), true) = (probe, due) {
-                    wanted.insert((one.id.clone(), kind), (container.clone(), probe.clone()));
-                }
-            }
-        }
-        self.probers.retain(|key, prober| {
-            let keep = wanted.contains_key(key) && !prober.is_finished();
-            if !keep {
-                prober.abort();
-            }
-            keep
-        });
-        for ((id, kind), (container, probe)) in wanted {
-            if self.probers.contains_key(&(id.clone(), kind)) {
-                continue;
-            }
-            let whom = Whom {
-                cri: self.shared.cri.clone(),
-                container_id: id.clone(),
-                container: container.clone(),
-                ip: ip.clone().unwrap_or_default(),
-            };
-            let handle = self.spawn_prober(pod.clone(), whom, kind, probe);
-            self.probers.insert((id, kind), handle);
-        }
-    }
-
-    fn spawn_prober(
-        &self,
-        pod: Arc<Pod>,
-        whom: Whom,
-        kind: ProbeKind,
-        probe: k8s_openapi::api::core::v1::Probe,
-    ) -> AbortHandle {
-        let (memory, nudge, id) = (self.memory.clone(), self.nudge.clone(), whom.container_id.clone());
-        let tell = move |verdict: bool| {
-            let mut memory = memory.lock();
-            let probed = memory.probes.entry(id.clone()).or_default();
-            match kind {
-                ProbeKind::Startup => probed.startup = Some(verdict),
-                ProbeKind::Liveness => probed.liveness = Some(verdict),
-                ProbeKind::Readiness => probed.readiness = Some(verdict),
-            }
-            nudge.notify_one();
-        };
-        let shared = self.shared.clone();
-        let field = crate::lifecycle::execute::field(&pod, &whom.container.name);
-        let fail = move |reason: &str| {
-            let message = format!("{} probe failed: {reason}", kind.name());
-            shared.events.pod(&pod, field.clone(), Kind::Warning, "Unhealthy", message);
-        };
-        tokio::spawn(probing::run(whom, kind, probe, tell, fail)).abort_handle()
     }
 
     /// The last traces of a pod whose document is gone. False: try again.
@@ -293,94 +357,4 @@ impl Worker {
             }
         }
     }
-}
-
-enum Round {
-    /// Something was done: look again at once.
-    Progress,
-    Wait(Duration),
-    Finished,
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        for prober in self.probers.values() {
-            prober.abort();
-        }
-    }
-}
-
-/// A pod whose document vanished is one that is being deleted, whatever its last version said.
-fn removed(pod: &Arc<Pod>) -> Arc<Pod> {
-    if pod.is_deleted() {
-        return pod.clone();
-    }
-    let mut pod = (**pod).clone();
-    let some_time = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(Timestamp::UNIX_EPOCH);
-    pod.metadata.deletion_timestamp = Some(pod.metadata.creation_timestamp.clone().unwrap_or(some_time));
-    Arc::new(pod)
-}
-
-/// What the cluster was told about running containers still holds after a restart of the kubelet: a pod must not
-/// turn unready only because nobody has asked it yet.
-fn adopt(pod: &Pod, seen: &Observed, memory: &mut Memory) {
-    for (_, container) in pod.roles() {
-        let running = seen.latest(&container.name).filter(|one| one.is_running());
-        if let Some(one) = running {
-            memory.given.insert(one.id.clone(), container.resources.unwrap_or_default());
-        }
-    }
-    let Some(status) = &pod.status else { return };
-    let told = [&status.init_container_statuses, &status.container_statuses].into_iter().flatten().flatten();
-    for one in told {
-        let id = one.container_id.as_deref().and_then(|id| id.strip_prefix(SCHEME)).unwrap_or_default();
-        if seen.running().any(|running| running.id == id) {
-            let probed = memory.probes.entry(id.to_owned()).or_default();
-            probed.startup = one.started.filter(|started| *started);
-            probed.readiness = Some(one.ready).filter(|ready| *ready);
-        }
-    }
-}
-
-/// Memory of containers ends with them.
-fn forget_gone(seen: &Observed, memory: &mut Memory) {
-    let running: std::collections::HashSet<&str> = seen.running().map(|one| one.id.as_str()).collect();
-    memory.probes.retain(|id, _| running.contains(id.as_str()));
-    let known = |id: &str| seen.containers.iter().any(|one| one.id == id);
-    memory.hooks.retain(|id, hook| match hook {
-        Hook::Failed(_) => known(id),
-        Hook::Running | Hook::Done => running.contains(id.as_str()),
-    });
-    memory.stopping.retain(|id, _| running.contains(id.as_str()));
-    memory.given.retain(|id, _| running.contains(id.as_str()));
-}
-
-fn end_if_late(pod: &Pod, memory: &mut Memory, now: Timestamp) {
-    let late = plan::deadline(pod).is_some_and(|deadline| deadline <= now);
-    if late && memory.end.is_none() && !pod.is_terminal() {
-        let message = "Pod was active on the node longer than the specified deadline".to_owned();
-        memory.end = Some(End::new("DeadlineExceeded", message));
-    }
-}
-
-/// Puts what the API server was last told over what it last said, where the kubelet has the last word.
-fn merge_told(pod: &mut Pod, told: &PodStatus) {
-    let status = pod.status.get_or_insert_default();
-    let theirs = status.conditions.take().unwrap_or_default();
-    let ours = told.conditions.clone().unwrap_or_default();
-    let is_ours = |kind: &str| {
-        matches!(
-            kind,
-            "PodReadyToStartContainers" | "Initialized" | "Ready" | "ContainersReady" | "PodScheduled"
-        )
-    };
-    let mut conditions: Vec<_> = theirs.into_iter().filter(|one| !is_ours(&one.type_)).collect();
-    conditions.extend(ours.into_iter().filter(|one| is_ours(&one.type_)));
-    status.conditions = Some(conditions);
-    status.phase = told.phase.clone();
-    status.start_time = told.start_time.clone();
-    status.pod_ips = told.pod_ips.clone();
-    status.init_container_statuses = told.init_container_statuses.clone();
-    status.container_statuses = told.container_statuses.clone();
-    status.ephemeral_container_statuses = told.ephemeral_container_statuses.clone();
 }

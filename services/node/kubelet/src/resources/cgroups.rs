@@ -53,30 +53,151 @@ impl Cgroups {
         format!("/{}", path.trim_start_matches('/'))
     }
 
-    /// Makes the pod's cgroup and holds it to the pod's limits. Repeating it is harmless.
-    pub fn make(&self, pod: &Pod) -> io::Result<()> {
+    /// The cgroup above those of all pods.
+    pub fn pods_path(&self) -> String {
+        format!("{}/kubepods", self.root)
+    }
+
+    /// Holds all pods together to their part of the node, so that it is a pod that runs out of memory and not the
+    /// machine.
+    pub fn hold_all(&self, room: &crate::Capacity) -> io::Result<()> {
+        let path = self.pods_path();
+        match &self.layout {
+            Layout::V1 { hierarchies, .. } => {
+                hierarchies
+                    .iter()
+                    .try_for_each(|(mount, controllers)| make_v1(mount, &path, controllers).map(drop))?;
+            }
+            Layout::V2(mount) => drop(make_v2(mount, &path)?),
+        }
+        self.set_shares(&path, qos::shares(room.cpu_millis.cast_signed()))?;
+        self.set(&path, if self.is_v2() { "memory.max" } else { "memory.limit_in_bytes" }, room.memory_bytes)
+    }
+
+    /// Makes the pod's cgroup and holds it to the pod's limits and to `pids` processes. Repeating it is harmless.
+    pub fn make(&self, pod: &Pod, pids: Option<u64>) -> io::Result<()> {
         let path = self.pod_path(pod);
-        let limits = qos::pod_limits(pod);
         match &self.layout {
             Layout::V1 { hierarchies, .. } => {
                 for (mount, controllers) in hierarchies {
-                    let folder = make_v1(mount, &path, controllers)?;
-                    set_v1(&folder, controllers, limits)?;
+                    make_v1(mount, &path, controllers)?;
                 }
+                // Version 1 cannot limit the swap of a container without a memory limit.
+                self.set(&path, "memory.swappiness", 0)?;
             }
-            Layout::V2(mount) => set_v2(&make_v2(mount, &path)?, limits)?,
+            Layout::V2(mount) => drop(make_v2(mount, &path)?),
         }
-        Ok(())
+        if let Some(pids) = pids {
+            self.set(&path, "pids.max", pids)?;
+        }
+        self.hold(pod)
     }
 
-    /// Removes the pod's cgroup, which is empty by then.
+    /// Holds the pod's cgroup to just the pod's limits. Its containers must be within them.
+    pub fn hold(&self, pod: &Pod) -> io::Result<()> {
+        self.set_limits(&self.pod_path(pod), qos::pod_limits(pod))
+    }
+
+    /// Raises the limits of the pod's cgroup to the pod's, and lowers none: room for containers of either size.
+    pub fn widen(&self, pod: &Pod) -> io::Result<()> {
+        let (path, mut limits) = (self.pod_path(pod), qos::pod_limits(pod));
+        let [cpu, memory] = if self.is_v2() {
+            ["cpu.max", "memory.max"]
+        } else {
+            ["cpu.cfs_quota_us", "memory.limit_in_bytes"]
+        };
+        let wider = |wanted: Option<i64>, file| Some(wanted?.max(self.figure(&path, file)?));
+        limits.cpu_quota_us = wider(limits.cpu_quota_us, cpu);
+        limits.memory_bytes = wider(limits.memory_bytes, memory);
+        self.set_limits(&path, limits)
+    }
+
+    /// Weighs the QoS classes against Guaranteed pods: Burstable by its requests, BestEffort as good as nothing.
+    pub fn weigh_classes(&self, burstable_cpu_millis: i64) -> io::Result<()> {
+        self.set_shares(&format!("{}/kubepods/burstable", self.root), qos::shares(burstable_cpu_millis))?;
+        self.set_shares(&format!("{}/kubepods/besteffort", self.root), qos::shares(0))
+    }
+
+    /// The memory that a container, or with an empty id its whole pod, uses and the kernel cannot simply drop.
+    pub fn memory_in_use(&self, pod: &Pod, container_id: &str) -> Option<i64> {
+        let path = format!("{}/{container_id}", self.pod_path(pod));
+        let [usage, cache] = if self.is_v2() {
+            ["memory.current", "inactive_file "]
+        } else {
+            ["memory.usage_in_bytes", "total_inactive_file "]
+        };
+        let stat = read(&self.control_file(&path, "memory.stat")?).ok()?;
+        let cache: i64 = stat.lines().find_map(|line| line.strip_prefix(cache)?.parse().ok())?;
+        Some(self.figure(&path, usage)? - cache)
+    }
+
+    /// Whether the kernel accounts for swap in the pod's cgroup.
+    pub fn limits_swap(&self, pod: &Pod) -> bool {
+        let file = if self.is_v2() { "memory.swap.max" } else { "memory.memsw.limit_in_bytes" };
+        self.control_file(&self.pod_path(pod), file).is_some()
+    }
+
+    /// Removes the pod's cgroup. What an interrupted start left running in it is killed, so that the next try succeeds.
     pub fn remove(&self, pod: &Pod) -> io::Result<()> {
-        self.remove_path(&self.pod_path(pod))
+        let path = self.pod_path(pod);
+        self.remove_path(&path).inspect_err(|_| {
+            if let Some(folder) = self.control_file(&path, "pids.max").as_deref().and_then(Path::parent) {
+                kill_below(folder);
+            }
+        })
+    }
+
+    /// Removes the cgroup of a pod whose class nobody knows any more.
+    pub fn remove_orphan(&self, uid: &str) -> io::Result<()> {
+        let remove = |class| self.remove_path(&format!("{}/kubepods/{class}pod{uid}", self.root));
+        ["", "burstable/", "besteffort/"].into_iter().try_for_each(remove)
     }
 
     /// Removes all that is below the root, and the root: for a node that goes away.
     pub fn remove_all(&self) -> io::Result<()> {
         if self.root.is_empty() { self.remove_path("/kubepods") } else { self.remove_path(&self.root) }
+    }
+
+    fn set_limits(&self, path: &str, limits: PodLimits) -> io::Result<()> {
+        self.set_shares(path, limits.cpu_shares)?;
+        if self.is_v2() {
+            let or_max = |limit: Option<i64>| limit.map_or("max".to_owned(), |limit| limit.to_string());
+            self.set(path, "cpu.max", format!("{} {}", or_max(limits.cpu_quota_us), limits.cpu_period_us))?;
+            self.set(path, "memory.max", or_max(limits.memory_bytes))
+        } else {
+            self.set(path, "cpu.cfs_period_us", limits.cpu_period_us)?;
+            self.set(path, "cpu.cfs_quota_us", limits.cpu_quota_us.unwrap_or(-1))?;
+            self.set(path, "memory.limit_in_bytes", limits.memory_bytes.unwrap_or(-1))
+        }
+    }
+
+    fn set_shares(&self, path: &str, shares: i64) -> io::Result<()> {
+        if self.is_v2() {
+            self.set(path, "cpu.weight", qos::weight(shares))
+        } else {
+            self.set(path, "cpu.shares", shares)
+        }
+    }
+
+    /// What the kernel lacks is passed over: the containers' own limits fail there, with a message for the pod's owner.
+    fn set(&self, path: &str, name: &str, value: impl ToString) -> io::Result<()> {
+        self.control_file(path, name).map_or(Ok(()), |file| write(&file, &value.to_string()))
+    }
+
+    /// The first number of a file; `None` for "no limit".
+    fn figure(&self, path: &str, name: &str) -> Option<i64> {
+        let text = read(&self.control_file(path, name)?).ok()?;
+        text.split_whitespace().next()?.parse().ok().filter(|figure| *figure >= 0)
+    }
+
+    /// A file of the cgroup at `path`, if it exists. Its name begins with that of its controller.
+    pub(crate) fn control_file(&self, path: &str, name: &str) -> Option<PathBuf> {
+        let (controller, _) = name.split_once('.')?;
+        let mount = match &self.layout {
+            Layout::V1 { hierarchies, .. } => &hierarchies.iter().find(|(_, all)| has(all, controller))?.0,
+            Layout::V2(mount) => mount,
+        };
+        Some(mount.join(path.trim_start_matches('/')).join(name)).filter(|file| file.exists())
     }
 
     fn remove_path(&self, path: &str) -> io::Result<()> {
@@ -138,21 +259,6 @@ fn make_v1(mount: &Path, path: &str, controllers: &str) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-fn set_v1(folder: &Path, controllers: &str, limits: PodLimits) -> io::Result<()> {
-    if has(controllers, "cpu") {
-        write(&folder.join("cpu.shares"), &limits.cpu_shares.to_string())?;
-        // A kernel without CFS bandwidth has no such files: limits of the containers fail alike there.
-        if folder.join("cpu.cfs_quota_us").exists() {
-            write(&folder.join("cpu.cfs_period_us"), &limits.cpu_period_us.to_string())?;
-            write(&folder.join("cpu.cfs_quota_us"), &limits.cpu_quota_us.unwrap_or(-1).to_string())?;
-        }
-    }
-    if has(controllers, "memory") {
-        write(&folder.join("memory.limit_in_bytes"), &limits.memory_bytes.unwrap_or(-1).to_string())?;
-    }
-    Ok(())
-}
-
 fn make_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
     let mut folder = mount.to_owned();
     for step in path.split('/').filter(|step| !step.is_empty()) {
@@ -168,19 +274,15 @@ fn make_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-fn set_v2(folder: &Path, limits: PodLimits) -> io::Result<()> {
-    let quota = limits.cpu_quota_us.map_or_else(|| "max".to_owned(), |quota| quota.to_string());
-    let memory = limits.memory_bytes.map_or_else(|| "max".to_owned(), |bytes| bytes.to_string());
-    for (file, value) in [
-        ("cpu.weight", qos::weight(limits.cpu_shares).to_string()),
-        ("cpu.max", format!("{quota} {}", limits.cpu_period_us)),
-        ("memory.max", memory),
-    ] {
-        if folder.join(file).exists() {
-            write(&folder.join(file), &value)?;
+fn kill_below(folder: &Path) {
+    for container in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let processes = read(&container.path().join("cgroup.procs")).unwrap_or_default();
+        // Those of another process namespace read as 0, which would be our own group.
+        for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
+            let killed = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
+            tracing::info!(pid, ?killed, cgroup = %folder.display(), "a process outlived its pod");
         }
     }
-    Ok(())
 }
 
 /// Removes a cgroup and those below it; they must have no processes.
@@ -224,6 +326,27 @@ fn named(path: &Path, error: io::Error) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn in_version_2_a_resize_widens_first_and_narrows_last() {
+        let mount = tempfile::tempdir().unwrap();
+        let cgroups = Cgroups { root: String::new(), layout: Layout::V2(mount.path().to_owned()) };
+        let folder = mount.path().join("kubepods/podu1");
+        fs::create_dir_all(&folder).unwrap();
+        let files = ["cpu.weight", "cpu.max", "memory.max", "pids.max"].map(|name| folder.join(name));
+        files.iter().for_each(|file| write(file, "max").unwrap());
+        let found = || files.each_ref().map(|file| read(file).unwrap());
+        let pod = |cpu: &str, memory: &str| -> Pod {
+            let spec = serde_json::json!({ "resources": { "limits": { "cpu": cpu, "memory": memory } } });
+            serde_json::from_value(serde_json::json!({ "metadata": { "uid": "u1" }, "spec": spec })).unwrap()
+        };
+        cgroups.make(&pod("1", "2M"), Some(64)).unwrap();
+        assert_eq!(found(), ["39", "100000 100000", "2000000", "64"]);
+        cgroups.widen(&pod("2", "1M")).unwrap();
+        assert_eq!(found(), ["79", "200000 100000", "2000000", "64"]);
+        cgroups.hold(&pod("2", "1M")).unwrap();
+        assert_eq!(found(), ["79", "200000 100000", "1000000", "64"]);
+    }
 
     #[test]
     fn a_layout_is_read_off_the_mounts() {

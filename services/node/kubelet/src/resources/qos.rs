@@ -1,12 +1,10 @@
-//! What a pod's resources mean: QoS class, cgroup figures, OOM score.
+//! What a pod's resources mean to the kernel: QoS class, cgroup figures, OOM score, swap (KEP-2400).
 
-use std::collections::BTreeMap;
-
+use api_machinery::Quantity as Amount;
 use k8s_openapi::api::core::v1::{Container, Pod};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use node_runtime::cri::LinuxContainerResources;
-use node_volumes::quantity;
 
+use super::amounts::{self, Amounts, limits, pod_level, requests};
 use crate::pod::{PodExt, Role};
 
 /// The kernel's scheduling period that quotas are counted in.
@@ -16,20 +14,26 @@ const CPU_QUOTA_MIN_US: i64 = 1000;
 const CPU_SHARES_MIN: i64 = 2;
 const CPU_SHARES_MAX: i64 = 262_144;
 
-type Resources = BTreeMap<String, Quantity>;
+/// What a container's figures depend on beside its pod.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Host {
+    pub memory_bytes: u64,
+    pub cgroup_v2: bool,
+    /// The swap that pods share; `None` where cgroups cannot limit it.
+    pub swap_bytes: Option<u64>,
+}
 
-/// `Guaranteed`, `Burstable` or `BestEffort`, by the containers' cpu and memory.
+/// `Guaranteed`, `Burstable` or `BestEffort`, by cpu and memory: the pod's own if it states them, else its containers'.
 pub fn qos_class(pod: &Pod) -> &'static str {
-    let roles = pod.roles();
-    let mut any = false;
-    let mut guaranteed = true;
-    for (_, container) in roles.iter().filter(|(role, _)| *role != Role::Ephemeral) {
-        for resource in ["cpu", "memory"] {
-            let request = positive(requests(container), resource);
-            let limit = positive(limits(container), resource);
+    let sets = match pod_level(pod) {
+        whole if !requests(whole).is_empty() || !limits(whole).is_empty() => vec![whole],
+        _ => pod.containers().map(|(_, container)| container.resources.as_ref()).collect(),
+    };
+    let (mut any, mut guaranteed) = (false, true);
+    for (requests, limits) in sets.into_iter().map(|set| (requests(set), limits(set))) {
+        for (request, limit) in ["cpu", "memory"].map(|name| (requests.get(name), limits.get(name))) {
             any |= request.is_some() || limit.is_some();
-            // A limit without a request is a request as well.
-            guaranteed &= limit.is_some() && request.is_none_or(|request| Some(request) == limit);
+            guaranteed &= limit.is_some() && request == limit;
         }
     }
     match (any, guaranteed) {
@@ -39,21 +43,33 @@ pub fn qos_class(pod: &Pod) -> &'static str {
     }
 }
 
-/// What the runtime is told of one container.
-pub fn container_resources(
-    pod: &Pod,
-    container: &Container,
-    node_memory_bytes: u64,
-) -> LinuxContainerResources {
-    let cpu_request = positive(requests(container), "cpu").or(positive(limits(container), "cpu"));
-    let cpu_limit = positive(limits(container), "cpu");
-    let memory_limit = positive(limits(container), "memory").map_or(0, whole);
+/// What the runtime is told of one container. Where it has no limit, the pod's is its own.
+pub fn container_resources(pod: &Pod, container: &Container, host: Host) -> LinuxContainerResources {
+    let mut held_to = limits(pod_level(pod));
+    held_to.extend(limits(container.resources.as_ref()));
+    let mut told = figures(&requests(container.resources.as_ref()), &held_to);
+    told.oom_score_adj = oom_score_adj(pod, container, host);
+    if host.cgroup_v2 {
+        // A container that lost one process to the OOM killer would limp on unnoticed.
+        told.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
+        if host.swap_bytes.is_some() {
+            told.unified.insert("memory.swap.max".to_owned(), swap_bytes(pod, container, host).to_string());
+        }
+    } else if host.swap_bytes.is_some() {
+        // Version 1 counts memory and swap together.
+        told.memory_swap_limit_in_bytes = told.memory_limit_in_bytes;
+    }
+    told
+}
+
+/// Cpu and memory in the kernel's units.
+pub fn figures(requests: &Amounts, limits: &Amounts) -> LinuxContainerResources {
+    let cpu_limit = limits.get("cpu").map(Amount::milli);
     LinuxContainerResources {
         cpu_period: cpu_limit.map_or(0, |_| CPU_PERIOD_US),
         cpu_quota: cpu_limit.map_or(0, quota),
-        cpu_shares: shares(cpu_request.unwrap_or(0)),
-        memory_limit_in_bytes: memory_limit,
-        oom_score_adj: oom_score_adj(pod, container, node_memory_bytes),
+        cpu_shares: shares(requests.get("cpu").map_or(0, Amount::milli)),
+        memory_limit_in_bytes: memory(limits),
         ..LinuxContainerResources::default()
     }
 }
@@ -67,36 +83,14 @@ pub struct PodLimits {
     pub memory_bytes: Option<i64>,
 }
 
-/// Sums over the containers. A limit holds for the pod only when every container has one.
+/// The figures of the pod's sums.
 pub fn pod_limits(pod: &Pod) -> PodLimits {
-    let roles = pod.roles();
-    let total = |kind: fn(&Container) -> Option<&Resources>, resource: &str| -> (i64, bool) {
-        let value = |container: &Container| positive(kind(container), resource);
-        let (mut running, mut largest_init, mut all_have) = (0_i64, 0_i64, true);
-        for (role, container) in &roles {
-            let own = value(container).unwrap_or(0);
-            match role {
-                Role::Main | Role::Sidecar => {
-                    running = running.saturating_add(own);
-                    all_have &= own > 0;
-                }
-                Role::Init => {
-                    largest_init = largest_init.max(own);
-                    all_have &= own > 0;
-                }
-                Role::Ephemeral => {}
-            }
-        }
-        (running.max(largest_init), all_have)
-    };
-    let (cpu_request, _) = total(|one| requests(one).or(limits(one)), "cpu");
-    let (cpu_limit, cpu_limited) = total(limits, "cpu");
-    let (memory_limit, memory_limited) = total(limits, "memory");
+    let all = figures(&amounts::pod_requests(pod), &amounts::pod_limits(pod));
     PodLimits {
-        cpu_shares: shares(cpu_request),
-        cpu_quota_us: (cpu_limited && cpu_limit > 0).then(|| quota(cpu_limit)),
+        cpu_shares: all.cpu_shares,
+        cpu_quota_us: Some(all.cpu_quota).filter(|quota| *quota > 0),
         cpu_period_us: CPU_PERIOD_US,
-        memory_bytes: (memory_limited && memory_limit > 0).then(|| whole(memory_limit)),
+        memory_bytes: Some(all.memory_limit_in_bytes).filter(|bytes| *bytes > 0),
     }
 }
 
@@ -105,7 +99,8 @@ pub fn weight(shares: i64) -> i64 {
     1 + ((shares - CPU_SHARES_MIN) * 9999) / (CPU_SHARES_MAX - CPU_SHARES_MIN)
 }
 
-fn shares(cpu_milli: i64) -> i64 {
+/// Thousandths of a cpu to cpu.shares.
+pub fn shares(cpu_milli: i64) -> i64 {
     (cpu_milli.saturating_mul(1024) / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
 }
 
@@ -113,40 +108,53 @@ fn quota(cpu_milli: i64) -> i64 {
     (cpu_milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US)
 }
 
-fn oom_score_adj(pod: &Pod, container: &Container, node_memory_bytes: u64) -> i64 {
+/// The table of "Node out of memory behavior" in the documentation.
+fn oom_score_adj(pod: &Pod, container: &Container, host: Host) -> i64 {
+    let class_name = pod.spec().and_then(|spec| spec.priority_class_name.as_deref());
     match qos_class(pod) {
+        _ if pod.is_critical() && class_name == Some("system-node-critical") => -997,
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            let request = positive(requests(container), "memory").map_or(0, whole);
-            let capacity = i64::try_from(node_memory_bytes).unwrap_or(i64::MAX).max(1);
-            let share = i128::from(request) * 1000 / i128::from(capacity);
-            (1000 - i64::try_from(share).unwrap_or(1000)).clamp(3, 999)
+            let request_of = |one: &Container| memory(&requests(one.resources.as_ref()));
+            let mut request = request_of(container);
+            if pod.containers().any(|(role, one)| role == Role::Sidecar && one.name == container.name) {
+                // A sidecar is not killed before those that it serves.
+                let mains = pod.containers().filter(|(role, _)| *role == Role::Main);
+                request = request.max(mains.map(|(_, main)| request_of(main)).min().unwrap_or(0));
+            }
+            // What the pod requests beyond its containers is theirs in equal parts.
+            let beyond = (memory(&requests(pod_level(pod))) - memory(&amounts::peak(pod, requests))).max(0);
+            let request = request.saturating_add(beyond / pod.containers().count().max(1) as i64);
+            (1000 - share_of(1000, request, host)).clamp(3, 999)
         }
     }
 }
 
-fn requests(container: &Container) -> Option<&Resources> {
-    container.resources.as_ref()?.requests.as_ref()
+/// Only what may burst may swap, by its share of the node's memory.
+fn swap_bytes(pod: &Pod, container: &Container, host: Host) -> i64 {
+    let own = container.resources.as_ref();
+    let request = memory(&requests(own));
+    let may_swap = qos_class(pod) == "Burstable" && !pod.is_critical() && request != memory(&limits(own));
+    if may_swap { share_of(host.swap_bytes.unwrap_or(0), request, host) } else { 0 }
 }
 
-fn limits(container: &Container) -> Option<&Resources> {
-    container.resources.as_ref()?.limits.as_ref()
+/// As much of `all` as `memory_bytes` is of the node's memory.
+fn share_of(all: u64, memory_bytes: i64, host: Host) -> i64 {
+    let share = i128::from(all) * i128::from(memory_bytes) / i128::from(host.memory_bytes.max(1));
+    i64::try_from(share).unwrap_or(i64::MAX)
 }
 
-/// Thousandths of a resource, if there is some of it.
-fn positive(resources: Option<&Resources>, name: &str) -> Option<i64> {
-    resources?.get(name).and_then(quantity::milli).filter(|milli| *milli > 0)
-}
-
-fn whole(milli: i64) -> i64 {
-    if milli == i64::MAX { i64::MAX } else { milli / 1000 + i64::from(milli % 1000 != 0) }
+fn memory(amounts: &Amounts) -> i64 {
+    amounts.get("memory").map_or(0, Amount::value)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
+
+    const HOST: Host = Host { memory_bytes: 1 << 30, cgroup_v2: true, swap_bytes: Some(4000) };
 
     fn pod(containers: serde_json::Value) -> Pod {
         serde_json::from_value(json!({ "spec": { "containers": containers } })).unwrap()
@@ -164,18 +172,46 @@ mod tests {
             (
                 json!({ "limits": { "cpu": "1", "memory": "64Mi" }, "requests": { "cpu": "500m" } }),
                 "Burstable",
-                999,
+                938,
             ),
         ] {
             let pod = pod(json!([{ "name": "main", "resources": resources }]));
             assert_eq!(qos_class(&pod), class, "{resources}");
             let container = &pod.spec.as_ref().unwrap().containers[0];
-            assert_eq!(container_resources(&pod, container, 1 << 30).oom_score_adj, oom, "{resources}");
+            assert_eq!(container_resources(&pod, container, HOST).oom_score_adj, oom, "{resources}");
         }
         assert_eq!(
             qos_class(&pod(json!([{ "name": "a", "resources": full }, { "name": "b" }]))),
             "Burstable"
         );
+    }
+
+    #[test]
+    fn oom_scores_and_swap_follow_the_share_of_memory() {
+        let quarter = json!({ "name": "main", "resources": { "requests": { "memory": "256Mi" } } });
+        let fixed = json!({ "name": "main", "resources": { "limits": { "memory": "256Mi" } } });
+        let side = json!({ "name": "side", "restartPolicy": "Always" });
+        let whole = json!({ "limits": { "cpu": "1", "memory": "1Gi" } });
+        for (spec, oom, swap) in [
+            (json!({ "containers": [quarter] }), 750, "1000"),
+            (json!({ "containers": [fixed] }), 750, "0"),
+            (json!({ "initContainers": [side], "containers": [quarter] }), 750, "0"),
+            (
+                json!({ "resources": { "requests": { "memory": "512Mi" } }, "containers": [{}, quarter] }),
+                875,
+                "0",
+            ),
+            (json!({ "resources": whole, "containers": [quarter] }), -997, "0"),
+            (
+                json!({ "priorityClassName": "system-node-critical", "priority": 2_000_001_000, "containers": [quarter] }),
+                -997,
+                "0",
+            ),
+        ] {
+            let pod: Pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
+            let told = container_resources(&pod, pod.containers().next().unwrap().1, HOST);
+            assert_eq!((told.oom_score_adj, told.unified["memory.swap.max"].as_str()), (oom, swap), "{spec}");
+        }
     }
 
     #[test]
@@ -187,7 +223,7 @@ mod tests {
             (json!({ "limits": { "cpu": "1m" } }), 2, 1000, 0),
         ] {
             let pod = pod(json!([{ "name": "main", "resources": resources }]));
-            let told = container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], 1 << 30);
+            let told = container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], HOST);
             assert_eq!(
                 (told.cpu_shares, told.cpu_quota, told.memory_limit_in_bytes),
                 (shares, quota_us, memory)

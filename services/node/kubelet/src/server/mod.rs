@@ -1,38 +1,32 @@
 //! The kubelet's HTTPS server: logs, exec, attach, port-forward, and what monitoring reads.
 //!
-//! Whoever calls shows a client certificate of the cluster's CA and is the API server or one of its masters;
-//! `/healthz` alone is open. Start at [`router`].
+//! `access` says who may call; `/healthz` alone is open. Start at [`router`].
 
+mod access;
+mod connections;
 mod spdy;
-mod stats;
 mod streams;
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, RawQuery, Request, State, WebSocketUpgrade};
-use axum::middleware::{self, Next};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
-use base_net::pki::{Issued, certs_from_pem, key_from_pem};
-use base_net::shares::Shares;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
+use hyper_util::rt::TokioIo;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use node_runtime::cri::{AttachRequest, ExecRequest, PortForwardRequest};
 use parking_lot::Mutex;
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
-use rustls::sign::CertifiedKey;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::Serving;
@@ -42,27 +36,12 @@ use crate::logs::{self, Rest};
 use crate::pod::PodExt;
 use crate::pods::Pods;
 use crate::shared::Shared;
+use crate::stats::{self, Snapshot, prometheus};
 use crate::translate::container::{chain, log_path};
 use crate::translate::sandbox::log_folder;
 
-/// Connections at the same time: the API server keeps few, each `kubectl logs -f` and `exec` is one.
-const CONNECTIONS: usize = 1000;
-
-/// Of these, what one address may hold without the API server's certificate: pods reach this port, and must not
-/// keep it from being reached.
-const CONNECTIONS_OF_STRANGERS: usize = 32;
-
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a client may take over a request's head, and stay without one between two.
-const HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Lines of a log on their way to a slow reader.
 const LOG_QUEUE: usize = 64;
-
-/// Who may call, besides the group `system:masters`.
-const API_SERVER: &str = "kube-apiserver-kubelet-client";
-const MASTERS: &str = "system:masters";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
@@ -87,22 +66,15 @@ struct App {
 /// Logs in [`App::read`]. Whoever attaches does so right after reading.
 const LOGS_READ: usize = 64;
 
-/// Who is at the other end of the connection, by certificate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Caller {
-    name: String,
-    groups: Vec<String>,
-}
-
 /// Listens and serves until the node stops. Gives the address, for a configured port of 0.
 pub async fn start(shared: Arc<Shared>, pods: Pods) -> Result<std::net::SocketAddr, ServerError> {
     let Serving { listen, identity, client_ca_pem } = shared.config.serving.clone();
-    let tls = tls(identity, &client_ca_pem)?;
+    let tls = connections::tls(identity, &client_ca_pem)?;
     let failed = |cause| ServerError::Listen { address: listen, cause };
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let app = App { shared: shared.clone(), pods, read: Arc::default() };
-    shared.tasks.spawn(accept(listener, TlsAcceptor::from(Arc::new(tls)), router(app)));
+    shared.tasks.spawn(connections::accept(listener, TlsAcceptor::from(Arc::new(tls)), router(app)));
     Ok(address)
 }
 
@@ -113,6 +85,7 @@ fn router(app: App) -> Router {
         .route("/stats/summary", get(summary))
         .route("/metrics", get(metrics))
         .route("/metrics/resource", get(resource_metrics))
+        .route("/metrics/cadvisor", get(cadvisor_metrics))
         .route("/containerLogs/{namespace}/{pod}/{container}", any(container_logs))
         .route("/exec/{namespace}/{pod}/{container}", any(exec))
         .route("/exec/{namespace}/{pod}/{uid}/{container}", any(exec))
@@ -120,23 +93,9 @@ fn router(app: App) -> Router {
         .route("/attach/{namespace}/{pod}/{uid}/{container}", any(attach))
         .route("/portForward/{namespace}/{pod}", any(port_forward))
         .route("/portForward/{namespace}/{pod}/{uid}", any(port_forward))
-        .layer(middleware::from_fn(only_the_api_server))
+        .layer(middleware::from_fn_with_state(access::Access::new(app.shared.clone()), access::guard))
         .route("/healthz", get(healthz))
         .with_state(app)
-}
-
-async fn only_the_api_server(request: Request, next: Next) -> Response {
-    match request.extensions().get::<Option<Caller>>().cloned().flatten() {
-        None => (StatusCode::UNAUTHORIZED, "Unauthorized").into_response(),
-        Some(caller) if caller.name == API_SERVER || caller.groups.iter().any(|group| group == MASTERS) => {
-            next.run(request).await
-        }
-        Some(caller) => {
-            let message =
-                format!("Forbidden (user={}, verb={}, resource=nodes)", caller.name, request.method());
-            (StatusCode::FORBIDDEN, message).into_response()
-        }
-    }
 }
 
 async fn healthz(State(app): State<App>) -> Response {
@@ -157,22 +116,25 @@ async fn list_pods(State(app): State<App>) -> Response {
     axum::Json(list).into_response()
 }
 
-async fn summary(State(app): State<App>) -> Response {
-    match stats::summary(&app.shared, &app.pods).await {
-        Ok(summary) => axum::Json(summary).into_response(),
-        Err(error) => internal(&error),
-    }
+async fn summary(State(app): State<App>, RawQuery(query): RawQuery) -> Response {
+    let only_cpu_and_memory = Query::of(query).flag(&["only_cpu_and_memory"]);
+    axum::Json(stats::summary::summary(&app.shared, &app.pods, only_cpu_and_memory).await).into_response()
 }
 
 async fn metrics(State(app): State<App>) -> Response {
-    stats::metrics(&app.pods).into_response()
+    exposition(prometheus::kubelet(&app.shared, &app.pods).await)
 }
 
 async fn resource_metrics(State(app): State<App>) -> Response {
-    match stats::resource_metrics(&app.shared).await {
-        Ok(text) => text.into_response(),
-        Err(error) => internal(&error),
-    }
+    exposition(prometheus::resource(&Snapshot::take(&app.shared, &app.pods)))
+}
+
+async fn cadvisor_metrics(State(app): State<App>) -> Response {
+    exposition(prometheus::cadvisor(&app.shared, &Snapshot::take(&app.shared, &app.pods)))
+}
+
+fn exposition(page: String) -> Response {
+    ([("content-type", prometheus::CONTENT_TYPE)], page).into_response()
 }
 
 /// A query string with repeated names.
@@ -233,7 +195,7 @@ async fn container_logs(
         let message = if previous {
             format!("previous terminated container \"{container}\" in pod \"{}\" not found", pod.name())
         } else {
-            let reason = waiting_reason(&view, &container);
+            let reason = waiting_reason(&view, &container).unwrap_or_else(|| "ContainerCreating".to_owned());
             format!("container \"{container}\" in pod \"{}\" is waiting to start: {reason}", pod.name())
         };
         return (StatusCode::BAD_REQUEST, message).into_response();
@@ -300,6 +262,10 @@ fn wanted_log(query: &Query, now: Timestamp) -> Result<logs::Wanted, String> {
 fn log_of(view: &View, container: &str, previous: bool, folder: &std::path::Path) -> Option<(String, u32)> {
     let latest = view.seen.latest(container);
     let found = match previous {
+        // While a container waits for its restart, the one that crashed is its last state.
+        true if waiting_reason(view, container).is_some() => {
+            view.seen.all(container).find(|one| one.exit().is_some())
+        }
         true => view.seen.all(container).skip(1).find(|one| one.exit().is_some()),
         false => latest,
     };
@@ -311,13 +277,12 @@ fn log_of(view: &View, container: &str, previous: bool, folder: &std::path::Path
     folder.join(log_path(container, before)).exists().then(|| (String::new(), before))
 }
 
-fn waiting_reason(view: &View, container: &str) -> String {
+fn waiting_reason(view: &View, container: &str) -> Option<String> {
     let status = &view.status;
     let all =
         [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];
     let found = all.into_iter().flatten().flatten().find(|one| one.name == container);
-    let waiting = found.and_then(|one| one.state.as_ref()?.waiting.as_ref()?.reason.clone());
-    waiting.unwrap_or_else(|| "ContainerCreating".to_owned())
+    found.and_then(|one| one.state.as_ref()?.waiting.as_ref()?.reason.clone())
 }
 
 fn wanted_streams(query: &Query) -> streams::Wanted {
@@ -518,106 +483,6 @@ fn internal(error: &dyn std::error::Error) -> Response {
     (StatusCode::INTERNAL_SERVER_ERROR, chain(error)).into_response()
 }
 
-async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
-    let strangers = Shares::new(CONNECTIONS_OF_STRANGERS);
-    loop {
-        let Ok(permit) = room.clone().acquire_owned().await else { return };
-        let (stream, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // Out of descriptors, most likely: others must end first.
-                tracing::warn!(%error, "kubelet's server does not accept");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        let Some(stranger) = strangers.take(peer.ip().to_canonical()) else { continue };
-        let (acceptor, router) = (acceptor.clone(), router.clone());
-        tokio::spawn(async move {
-            let _permit = permit;
-            let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
-            let Ok(Ok(stream)) = handshake else {
-                tracing::debug!(%peer, "no TLS with this client");
-                return;
-            };
-            let caller = stream.get_ref().1.peer_certificates().and_then(|chain| caller(chain.first()?));
-            // Held for as long as nobody knows who it is.
-            let _stranger = caller.is_none().then_some(stranger);
-            let service = tower::ServiceExt::<Request>::map_request(
-                router,
-                move |mut request: http::Request<hyper::body::Incoming>| {
-                    request.extensions_mut().insert(caller.clone());
-                    request.map(Body::new)
-                },
-            );
-            let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-            builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT);
-            builder
-                .http2()
-                .timer(TokioTimer::new())
-                .max_header_list_size(64 * 1024)
-                .keep_alive_interval(HEADERS_TIMEOUT)
-                .keep_alive_timeout(HEADERS_TIMEOUT);
-            let served = builder
-                .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
-            if let Err(error) = served.await {
-                tracing::debug!(%peer, %error, "connection broke off");
-            }
-        });
-    }
-}
-
-fn tls(
-    identity: watch::Receiver<Option<Issued>>,
-    client_ca_pem: &str,
-) -> Result<rustls::ServerConfig, ServerError> {
-    base_net::tls::install_crypto_provider();
-    let mut roots = rustls::RootCertStore::empty();
-    for cert in certs_from_pem(client_ca_pem).map_err(|error| ServerError::ClientCa(Box::new(error)))? {
-        roots.add(cert).map_err(|error| ServerError::ClientCa(Box::new(error)))?;
-    }
-    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated().build();
-    let verifier = verifier.map_err(|error| ServerError::ClientCa(Box::new(error)))?;
-    let mut config = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(Newest { identity }));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
-}
-
-/// Serves with the certificate of the moment. A handshake before the first one fails, and is tried again.
-#[derive(Debug)]
-struct Newest {
-    identity: watch::Receiver<Option<Issued>>,
-}
-
-impl ResolvesServerCert for Newest {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let identity = self.identity.borrow().clone()?;
-        let certified = || -> Result<CertifiedKey, Box<dyn std::error::Error>> {
-            let key = key_from_pem(&identity.key_pem)?;
-            let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)?;
-            Ok(CertifiedKey::new(certs_from_pem(&identity.cert_pem)?, key))
-        };
-        match certified() {
-            Ok(certified) => Some(Arc::new(certified)),
-            Err(error) => {
-                tracing::warn!(%error, "the kubelet's serving certificate is not usable");
-                None
-            }
-        }
-    }
-}
-
-fn caller(certificate: &rustls::pki_types::CertificateDer<'_>) -> Option<Caller> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
-    let subject = parsed.subject();
-    let name = subject.iter_common_name().filter_map(text).next()?;
-    Some(Caller { name, groups: subject.iter_organization().filter_map(text).collect() })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -652,21 +517,5 @@ mod tests {
         let command = Query::of(Some("command=sh&command=-c&command=a%20b%26c&input=1".to_owned()));
         assert_eq!(command.all("command"), ["sh", "-c", "a b&c"]);
         assert!(wanted_streams(&command).stdin && !wanted_streams(&command).stdout);
-    }
-
-    #[test]
-    fn a_caller_is_known_by_its_certificate() {
-        let ca = base_net::pki::Ca::generate("test").unwrap();
-        let profile = base_net::pki::Profile {
-            common_name: "kube-admin".into(),
-            organizations: vec![MASTERS.into(), "others".into()],
-            client: true,
-            lifetime: base_net::pki::YEAR,
-            ..Default::default()
-        };
-        let issued = ca.issue(&profile).unwrap();
-        let certificate = &certs_from_pem(&issued.cert_pem).unwrap()[0];
-        let expected = Caller { name: "kube-admin".into(), groups: vec![MASTERS.into(), "others".into()] };
-        assert_eq!(caller(certificate), Some(expected));
     }
 }

@@ -15,6 +15,8 @@ use node_volumes::downward::{self, Addresses};
 pub struct Lookup {
     pub config_maps: BTreeMap<String, Option<ConfigMap>>,
     pub secrets: BTreeMap<String, Option<Secret>>,
+    /// Texts of `fileKeyRef`s, by volume and path.
+    pub files: BTreeMap<(String, String), String>,
     pub services: BTreeMap<String, String>,
     pub addresses: Addresses,
     pub allocatable: BTreeMap<String, Quantity>,
@@ -119,6 +121,15 @@ fn referred(
             Some(ByteString(value)) => Ok(Some(String::from_utf8_lossy(value).into_owned())),
             None if optional => Ok(None),
             None => Err(format!("couldn't find key {} in Secret {namespace}/{}", one.key, one.name)),
+        };
+    }
+    if let Some(one) = &source.file_key_ref {
+        let text = lookup.files.get(&(one.volume_name.clone(), one.path.clone())).map_or("", String::as_str);
+        return match super::env_file::value(text, &one.key)? {
+            None if one.optional != Some(true) => {
+                Err(format!("environment variable key \"{}\" not found in file \"{}\"", one.key, one.path))
+            }
+            value => Ok(value.map(str::to_owned)),
         };
     }
     Err("this kind of environment source is not supported on this node".to_owned())
@@ -238,6 +249,7 @@ mod tests {
         let map: ConfigMap = serde_json::from_value(json!({ "data": { "k": "v", "l": "w" } })).unwrap();
         let secret: Secret = serde_json::from_value(json!({ "data": { "p": "c2VjcmV0" } })).unwrap();
         let lookup = Lookup {
+            files: BTreeMap::new(),
             config_maps: BTreeMap::from([("m".to_owned(), Some(map)), ("none".to_owned(), None)]),
             secrets: BTreeMap::from([("s".to_owned(), Some(secret))]),
             services: BTreeMap::from([("SVC".to_owned(), "10.96.0.1".to_owned())]),

@@ -2,4 +2,8 @@
 
 pub mod container;
 pub mod env;
+pub mod env_file;
+mod mounts;
 pub mod sandbox;
+pub mod security;
+pub mod user_namespaces;

@@ -5,14 +5,15 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
-use node_runtime::cri::security_profile::ProfileType;
 use node_runtime::cri::{
-    DnsConfig, Int64Value, LinuxPodSandboxConfig, LinuxSandboxSecurityContext, NamespaceMode,
-    NamespaceOption, PodSandboxConfig, PodSandboxMetadata, PortMapping, Protocol, SecurityProfile,
+    DnsConfig, LinuxPodSandboxConfig, PodSandboxConfig, PodSandboxMetadata, PortMapping, Protocol,
+    UserNamespace,
 };
 
+use super::security;
 use crate::lifecycle::observed::label;
-use crate::pod::{PodExt, Role};
+use crate::pod::{PodExt, Role, SOURCE};
+use crate::resources::{amounts, qos};
 
 /// What sandboxes of a node have in common.
 #[derive(Debug, Clone)]
@@ -31,24 +32,26 @@ const MAX_SEARCHES: usize = 32;
 /// Longest host name that Linux takes (64 with the final NUL of old).
 const MAX_HOSTNAME: usize = 63;
 
-pub fn config(pod: &Pod, attempt: u32, cgroup: &str, around: &Surroundings) -> PodSandboxConfig {
+/// The sandbox's configuration; `users` is the pod's own user namespace, if it has one.
+pub fn config(
+    pod: &Pod,
+    attempt: u32,
+    cgroup: &str,
+    users: Option<UserNamespace>,
+    around: &Surroundings,
+) -> PodSandboxConfig {
     let mut labels: HashMap<String, String> = pod.metadata.labels.clone().into_iter().flatten().collect();
     labels.insert(label::POD_NAME.to_owned(), pod.name().to_owned());
     labels.insert(label::POD_NAMESPACE.to_owned(), pod.namespace().to_owned());
     labels.insert(label::POD_UID.to_owned(), pod.uid().to_owned());
     let mut annotations: HashMap<String, String> =
         pod.metadata.annotations.clone().into_iter().flatten().collect();
-    annotations.insert("kubernetes.io/config.source".to_owned(), "api".to_owned());
+    annotations.insert(SOURCE.to_owned(), if pod.is_static() { "file" } else { "api" }.to_owned());
 
-    let spec = pod.spec.clone().unwrap_or_default();
-    let security = spec.security_context.unwrap_or_default();
-    let privileged = pod
-        .roles()
-        .iter()
-        .any(|(_, one)| one.security_context.as_ref().and_then(|own| own.privileged).unwrap_or(false));
-    let groups = security.supplemental_groups.unwrap_or_default().into_iter().chain(security.fs_group);
-    let sysctls = security.sysctls.unwrap_or_default().into_iter().map(|one| (one.name, one.value));
-    let number = |value: Option<i64>| value.map(|value| Int64Value { value });
+    let sysctls = pod.spec().and_then(|spec| spec.security_context.as_ref()?.sysctls.as_ref());
+    let sysctls =
+        sysctls.into_iter().flatten().map(|one| (security::sysctl_name(&one.name), one.value.clone()));
+    let overhead = amounts::overhead(pod);
     PodSandboxConfig {
         metadata: Some(PodSandboxMetadata {
             name: pod.name().to_owned(),
@@ -64,18 +67,12 @@ pub fn config(pod: &Pod, attempt: u32, cgroup: &str, around: &Surroundings) -> P
         annotations,
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: cgroup.to_owned(),
-            security_context: Some(LinuxSandboxSecurityContext {
-                namespace_options: Some(namespaces(pod)),
-                run_as_user: number(security.run_as_user),
-                run_as_group: number(security.run_as_group).filter(|_| security.run_as_user.is_some()),
-                supplemental_groups: groups.collect(),
-                privileged,
-                seccomp: Some(SecurityProfile {
-                    profile_type: ProfileType::RuntimeDefault.into(),
-                    localhost_ref: String::new(),
-                }),
-                ..LinuxSandboxSecurityContext::default()
-            }),
+            security_context: Some(security::of_sandbox(pod, users)),
+            overhead: Some(qos::figures(&overhead, &overhead)),
+            resources: Some(qos::figures(
+                &amounts::peak(pod, amounts::requests),
+                &amounts::peak(pod, amounts::limits),
+            )),
             sysctls: sysctls.collect(),
         }),
     }
@@ -84,21 +81,6 @@ pub fn config(pod: &Pod, attempt: u32, cgroup: &str, around: &Surroundings) -> P
 /// `<logs>/<namespace>_<name>_<uid>`: upstream's path, which log collectors parse.
 pub fn log_folder(logs: &Path, pod: &Pod) -> std::path::PathBuf {
     logs.join(format!("{}_{}_{}", pod.namespace(), pod.name(), pod.uid()))
-}
-
-pub fn namespaces(pod: &Pod) -> NamespaceOption {
-    let spec = pod.spec.as_ref();
-    let flag =
-        |get: fn(&k8s_openapi::api::core::v1::PodSpec) -> Option<bool>| spec.and_then(get).unwrap_or(false);
-    let host_or = |host: bool, other: NamespaceMode| if host { NamespaceMode::Node } else { other };
-    let pid =
-        if flag(|spec| spec.share_process_namespace) { NamespaceMode::Pod } else { NamespaceMode::Container };
-    NamespaceOption {
-        network: host_or(flag(|spec| spec.host_network), NamespaceMode::Pod).into(),
-        ipc: host_or(flag(|spec| spec.host_ipc), NamespaceMode::Pod).into(),
-        pid: host_or(flag(|spec| spec.host_pid), pid).into(),
-        target_id: String::new(),
-    }
 }
 
 /// The pod's host name, with the cluster's domain when it asks for that.
@@ -144,7 +126,7 @@ pub fn hosts(pod: &Pod, ips: &[String], node_hosts: &str, cluster_domain: &str) 
                         pod.namespace()
                     );
                 }
-                None => text += &format!("{ip}\t{short}\n"),
+                None => text += &format!("{ip}\t{full}\n"),
             }
         }
     }
@@ -221,9 +203,10 @@ fn parse_resolv_conf(text: &str) -> DnsConfig {
     config
 }
 
-fn ports(pod: &Pod) -> Vec<PortMapping> {
+/// The host ports that the pod takes.
+pub fn ports(pod: &Pod) -> Vec<PortMapping> {
     let mut mappings = Vec::new();
-    for (_, container) in pod.roles().iter().filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar)) {
+    for (_, container) in pod.containers().filter(|(role, _)| *role != Role::Init) {
         for port in container.ports.iter().flatten() {
             let Some(host_port) = port.host_port.filter(|port| *port > 0) else { continue };
             let protocol = match port.protocol.as_deref() {
@@ -296,6 +279,7 @@ mod tests {
     fn a_pod_knows_its_own_name() {
         for (spec, name, line) in [
             (json!({}), "web", "10.244.0.9\tweb"),
+            (json!({ "hostnameOverride": "a.b" }), "a.b", "10.244.0.9\ta.b"),
             (json!({ "hostname": "h" }), "h", "10.244.0.9\th"),
             (json!({ "hostname": "h", "subdomain": "s" }), "h", "10.244.0.9\th.s.blue.svc.cluster.local\th"),
             (

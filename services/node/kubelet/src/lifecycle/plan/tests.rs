@@ -2,7 +2,10 @@
 
 use super::*;
 use crate::lifecycle::backoff::Backoff;
-use crate::lifecycle::memory::{End, Probed};
+use crate::lifecycle::memory::{End, Hook, ImageState, Probed, Trouble};
+use crate::lifecycle::observed::{Exit, State};
+use crate::pod::mark;
+use crate::resources::resize::InProgress;
 use serde_json::{Value, json};
 
 /// The document, what the runtime has, and what the worker remembers.
@@ -62,6 +65,7 @@ impl World {
                 name: name.into(),
                 sandbox: "s0".into(),
                 attempt,
+                run: 0,
                 mark: mark(&container),
                 image: "i".into(),
                 image_ref: "sha256:1".into(),
@@ -83,6 +87,11 @@ impl World {
             message: String::new(),
         };
         self.has(name, attempt, State::Exited(exit))
+    }
+    /// Of the container that was named last.
+    fn in_run(mut self, run: u32) -> World {
+        self.seen.containers[0].run = run;
+        self
     }
     fn deleted(mut self, grace_s: i64) -> World {
         self.pod.metadata.deletion_timestamp =
@@ -123,7 +132,8 @@ impl World {
                 Action::RemoveSandbox { id } => format!("remove-sandbox {id}"),
                 Action::Start { name, attempt, .. } => format!("start {name}#{attempt}"),
                 Action::Stop { id, grace_s, .. } => format!("stop {id} {grace_s}s"),
-                Action::Resize { id, .. } => format!("resize {id}"),
+                Action::PreStop { id } => format!("hook {id}"),
+                Action::Resize => "resize".into(),
                 Action::RemoveContainer { id } => format!("remove {id}"),
                 Action::Release => "release".into(),
                 Action::ConfirmDeletion => "confirm".into(),
@@ -236,14 +246,6 @@ fn what_fails_its_probes_or_changes_is_replaced() {
     let mut changed = w();
     changed.pod.spec.as_mut().unwrap().containers[0].image = Some("j".into());
     changed.check("stop main-0 30s");
-    let given = |memory: &mut Memory| {
-        memory
-            .given
-            .insert("main-0".into(), serde_json::from_value(json!({ "limits": { "cpu": "1" } })).unwrap());
-    };
-    world(one("Always")).runs("main", 0).remembers(given).check("resize main-0");
-    let first = json!({ "initContainers": [{ "name": "main" }], "containers": [{ "name": "next" }] });
-    world(first).runs("main", 0).remembers(given).check("resize main-0");
     // A stop that is under way is not asked for twice, a faster one is.
     let stopping = |until: i64| {
         move |memory: &mut Memory| {
@@ -285,7 +287,8 @@ fn a_deleted_pod_is_wound_down_in_order() {
 
 #[test]
 fn a_sandbox_that_died_is_replaced_with_all_in_it() {
-    world(one("Always")).runs("main", 0).sandbox_died().check("sandbox#1");
+    world(one("Always")).runs("main", 0).sandbox_died().check("stop main-0 30s");
+    world(one("Always")).exited("main", 0, 0, 90).sandbox_died().check("sandbox#1");
     let mut addressless = world(one("Always"));
     addressless.seen.sandboxes[0].ips.clear();
     addressless.check("stop-sandbox s0, sandbox#1");
@@ -335,7 +338,7 @@ fn what_a_start_needs_is_waited_for() {
     world(one("Always")).remembers(image(trouble("ErrImagePull", 95, 100))).check("start main#0");
     world(one("Always"))
         .remembers(image(trouble("ErrImageNeverPull", 95, 110)))
-        .check("main:ErrImageNeverPull, @101");
+        .check("main:ErrImageNeverPull, @110");
     let failed = trouble("CreateContainerConfigError", 99, 101);
     world(one("Always"))
         .remembers(|memory| {
@@ -413,4 +416,96 @@ fn what_the_runtime_forgot_the_status_remembers() {
     // Nobody knows whether it ran: no second time.
     world(one("Never")).has("main", 0, State::Unknown).check("stop main-0 0s");
     world(one("Always")).has("main", 0, State::Unknown).check("remove main-0, start main#1");
+}
+
+#[test]
+fn a_containers_own_policy_and_rules_come_before_the_pods() {
+    let rule = |operator: &str| json!([{ "action": "Restart", "exitCodes": { "operator": operator, "values": [42] } }]);
+    for (of_pod, own, rules, code, expected) in [
+        ("Always", "Never", json!([]), 1, "stop-sandbox s0"),
+        ("Never", "OnFailure", json!([]), 1, "start main#1"),
+        ("Never", "Never", rule("In"), 42, "start main#1"),
+        ("Never", "Never", rule("In"), 1, "stop-sandbox s0"),
+        ("Never", "Never", rule("NotIn"), 1, "start main#1"),
+    ] {
+        let main = json!({ "name": "main", "restartPolicy": own, "restartPolicyRules": rules });
+        world(json!({ "restartPolicy": of_pod, "containers": [main] }))
+            .exited("main", 0, code, 90)
+            .check(expected);
+        let as_init =
+            json!({ "restartPolicy": of_pod, "initContainers": [main], "containers": [{ "name": "next" }] });
+        world(as_init).exited("main", 0, code, 90).check(expected);
+    }
+    // Stopped for its liveness, it has not succeeded.
+    let replaced = |memory: &mut Memory| memory.replaced.extend(["main-0".to_owned()]);
+    world(one("OnFailure")).exited("main", 0, 0, 90).remembers(replaced).check("start main#1");
+}
+
+#[test]
+fn one_end_may_restart_all_containers_from_the_first() {
+    let rules =
+        json!([{ "action": "RestartAllContainers", "exitCodes": { "operator": "In", "values": [88] } }]);
+    let spec = json!({ "restartPolicy": "Never", "initContainers": [{ "name": "a" }],
+        "containers": [{ "name": "main", "restartPolicy": "Never", "restartPolicyRules": rules }, { "name": "other" }] });
+    let after = |code| world(spec.clone()).exited("a", 0, 0, 10).exited("main", 0, code, 90);
+    after(1).runs("other", 0).check("");
+    after(88).runs("other", 0).check("stop other-0 0s");
+    let killed = || after(88).exited("other", 0, 137, 91);
+    killed().check("start a#1");
+    killed().runs("a", 1).in_run(1).check("");
+    killed().exited("a", 1, 0, 92).in_run(1).check("start main#1, start other#1");
+    killed().exited("a", 1, 1, 92).in_run(1).check("stop-sandbox s0");
+}
+
+#[test]
+fn a_resize_restarts_only_for_the_resource_that_asks_for_it() {
+    let spec = json!({ "containers": [{ "name": "main", "resources": { "limits": { "cpu": "2", "memory": "2Mi" } },
+        "resizePolicy": [{ "resourceName": "memory", "restartPolicy": "RestartContainer" }] }] });
+    let from = |cpu: &str, bytes: &str, trouble: Option<Trouble>| {
+        world(spec.clone()).remembers(|memory| {
+            let given = json!({ "limits": { "cpu": cpu, "memory": bytes } });
+            memory.given.insert("main-0".into(), serde_json::from_value(given).unwrap());
+            memory.resize_in_progress = Some(InProgress { generation: None, trouble });
+        })
+    };
+    from("1", "2048Ki", None).runs("main", 0).check("resize");
+    from("2", "1Mi", None).runs("main", 0).check("stop main-0 30s");
+    from("2", "1Mi", None).exited("main", 0, 0, 99).check("resize, start main#1");
+    let trouble = Trouble { reason: "Error".into(), message: String::new(), at: at(99), until: at(101) };
+    from("1", "2Mi", Some(trouble)).runs("main", 0).check("@101");
+}
+
+#[test]
+fn an_ephemeral_container_waits_for_nobody_and_runs_once() {
+    let spec = json!({ "initContainers": [{ "name": "a" }], "containers": [{ "name": "main" }],
+        "ephemeralContainers": [{ "name": "debug" }] });
+    world(spec.clone()).runs("a", 0).check("start debug#0");
+    world(spec).runs("a", 0).exited("debug", 0, 1, 90).check("");
+}
+
+#[test]
+fn hooks_keep_their_places() {
+    let spec = json!({
+        "initContainers": [{ "name": "side", "restartPolicy": "Always", "lifecycle": { "preStop": {} } }],
+        "containers": [{ "name": "main", "lifecycle": { "postStart": {} } }, { "name": "other" }] });
+    let w = || world(spec.clone()).runs("side", 0);
+    w().check("start main#0");
+    w().runs("main", 0).check("start other#0");
+    w().runs("main", 0).deleted(20).check("hook side-0, stop main-0 20s");
+    w().runs("main", 0).deleted(0).check("stop main-0 0s");
+    w().deleted(20)
+        .remembers(|memory| memory.ending_since = Some(at(70)))
+        .check("hook side-0, stop side-0 2s");
+}
+
+#[test]
+fn a_clock_that_is_set_back_prolongs_no_back_off() {
+    for (now, expected) in [(5001, "main:CrashLoopBackOff, @5009"), (1401, "start main#2")] {
+        let one_second_later = |memory: &mut Memory| {
+            memory.restarts.insert("main".into(), Backoff::default().next(at(4990)));
+            memory.follow_clock(at(5000), std::time::Duration::ZERO);
+            memory.follow_clock(at(now), std::time::Duration::from_secs(1));
+        };
+        world(one("Always")).exited("main", 1, 1, 4999).remembers(one_second_later).at(now).check(expected);
+    }
 }

@@ -3,19 +3,22 @@
 //! [`status`] is pure. It starts from the status in the document, because conditions of other writers
 //! (the scheduler's, readiness gates') must survive and transitions keep their times.
 
+pub mod conditions;
 pub mod writer;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
-    ContainerStatus, HostIP, Pod, PodCondition, PodIP, PodStatus,
+    ContainerStatus, HostIP, Pod, PodIP, PodStatus, ResourceRequirements, VolumeMount, VolumeMountStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::lifecycle::memory::Memory;
+use crate::lifecycle::memory::{Hook, Memory};
 use crate::lifecycle::observed::{Exit, Observed, Seen, State};
-use crate::lifecycle::plan::{Plan, is_started};
-use crate::pod::{PodExt, RestartPolicy, Role};
+use crate::lifecycle::plan::{Plan, is_ending, is_started};
+use crate::lifecycle::recall;
+use crate::pod::{PodExt, Role, container_statuses};
+use crate::resources::amounts;
 use crate::resources::qos::qos_class;
 
 /// What a status needs to know beside the pod.
@@ -27,18 +30,31 @@ pub struct Facts {
 
 pub fn status(pod: &Pod, seen: &Observed, memory: &Memory, plan: &Plan, facts: &Facts) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
+    let start_time = old.start_time.clone().or_else(|| Some(Time(seconds(facts.now))));
+    let reason = memory.end.as_ref().map(|end| end.reason.clone()).or(old.reason.clone());
+    let message = memory.end.as_ref().map(|end| end.message.clone()).or(old.message.clone());
+    let observed_generation = pod.metadata.generation;
+    // A pod that was refused has no containers to tell of.
+    if (memory.end.is_some() || pod.is_terminal())
+        && old.container_statuses.is_none()
+        && seen.sandboxes.is_empty()
+    {
+        let phase = if pod.is_terminal() { old.phase.clone() } else { Some("Failed".to_owned()) };
+        return PodStatus { phase, reason, message, observed_generation, start_time, ..old };
+    }
     let roles = pod.roles();
     let sandbox = seen.sandboxes.first();
     let ready_sandbox = sandbox.filter(|one| one.ready && (pod.is_host_network() || !one.ips.is_empty()));
     let ips = match ready_sandbox {
-        Some(_) if pod.is_host_network() => facts.host_ips.clone(),
+        _ if pod.is_host_network() => facts.host_ips.clone(),
         Some(one) => one.ips.clone(),
         // A pod that ended keeps the address it had.
         None => old.pod_ips.iter().flatten().map(|known| known.ip.clone()).collect(),
     };
 
     let initialised = is_initialised(&roles, seen, memory);
-    let sides = Sides { pod, seen, memory, plan, initialised, old: &old };
+    let sides =
+        Sides { pod, seen, memory, plan, initialised, ending: is_ending(pod, seen, memory), old: &old };
     let of = |wanted: &[Role]| -> Vec<ContainerStatus> {
         let mine = roles.iter().filter(|(role, _)| wanted.contains(role));
         mine.map(|(role, container)| sides.container(*role, container)).collect()
@@ -47,11 +63,9 @@ pub fn status(pod: &Pod, seen: &Observed, memory: &Memory, plan: &Plan, facts: &
     let main_statuses = of(&[Role::Main]);
     let ephemeral_statuses = of(&[Role::Ephemeral]);
 
-    let phase = if pod.is_terminal() && seen.running().next().is_none() {
-        old.phase.clone().unwrap_or_default()
-    } else {
-        phase(pod, &roles, &init_statuses, &main_statuses, memory, seen).to_owned()
-    };
+    let phase = sides.phase(&main_statuses).to_owned();
+    let [requests, limits] =
+        [amounts::pod_requests(pod), amounts::pod_limits(pod)].map(|all| amounts::print(&all));
     let mut status = PodStatus {
         conditions: None,
         container_statuses: Some(main_statuses).filter(|list| !list.is_empty()),
@@ -59,20 +73,41 @@ pub fn status(pod: &Pod, seen: &Observed, memory: &Memory, plan: &Plan, facts: &
         host_ip: facts.host_ips.first().cloned(),
         host_ips: Some(facts.host_ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect()),
         init_container_statuses: Some(init_statuses).filter(|list| !list.is_empty()),
-        message: memory.end.as_ref().map(|end| end.message.clone()).or(old.message.clone()),
-        observed_generation: pod.metadata.generation,
+        message,
+        observed_generation,
         phase: Some(phase),
         pod_ip: ips.first().cloned(),
         pod_ips: Some(ips.iter().map(|ip| PodIP { ip: ip.clone() }).collect())
             .filter(|ips: &Vec<_>| !ips.is_empty()),
         qos_class: old.qos_class.clone().or_else(|| Some(qos_class(pod).to_owned())),
-        reason: memory.end.as_ref().map(|end| end.reason.to_owned()).or(old.reason.clone()),
-        start_time: old.start_time.clone().or_else(|| Some(Time(seconds(facts.now)))),
+        reason,
+        resources: memory
+            .given_to_pod
+            .clone()
+            .or_else(|| Some(ResourceRequirements { requests: requests.clone(), limits, claims: None })),
+        allocated_resources: requests,
+        start_time,
         ..old.clone()
     };
-    status.conditions =
-        Some(conditions(pod, &roles, &status, ready_sandbox.is_some(), initialised, facts.now));
+    status.conditions = Some(sides.conditions(&status, ready_sandbox.is_some(), facts.now));
     status
+}
+
+/// What the kubelet last `told`, with what others have written into the document since.
+pub fn merged(document: &Pod, told: &PodStatus) -> PodStatus {
+    let theirs = document.status.clone().unwrap_or_default();
+    let mut conditions = theirs.conditions.unwrap_or_default();
+    conditions.retain(|one| !conditions::is_ours(one));
+    conditions.extend(told.conditions.iter().flatten().filter(|one| conditions::is_ours(one)).cloned());
+    // Whoever declared the pod over may have replaced it already.
+    let phase = if document.is_terminal() { theirs.phase } else { told.phase.clone() };
+    PodStatus {
+        phase,
+        conditions: Some(conditions),
+        reason: theirs.reason,
+        message: theirs.message,
+        ..told.clone()
+    }
 }
 
 /// Every init container is through, every sidecar started.
@@ -92,6 +127,7 @@ struct Sides<'a> {
     memory: &'a Memory,
     plan: &'a Plan,
     initialised: bool,
+    ending: bool,
     old: &'a PodStatus,
 }
 
@@ -101,13 +137,17 @@ impl Sides<'_> {
         let latest = self.seen.latest(name);
         let previous_exit = self.seen.all(name).skip(1).find_map(|one| one.exit().map(|exit| (one, exit)));
         let waiting = self.plan.waiting.get(name);
-        let old = self.old_status(name);
+        let old = container_statuses(self.old).find(|one| one.name == *name);
 
         let (state, last) = match latest.map(|one| (one, &one.state)) {
+            Some((one, State::Running { .. })) if self.memory.hooks.get(&one.id) == Some(&Hook::Running) => {
+                (self.waiting(None), previous_exit)
+            }
             Some((_, State::Running { started })) => (running(*started), previous_exit),
             Some((one, State::Exited(exit))) if waiting.is_none() => (terminated(one, exit), previous_exit),
-            Some((one, State::Exited(exit))) => (self.waiting(role, waiting), Some((one, exit))),
-            Some((_, State::Created | State::Unknown)) | None => (self.waiting(role, waiting), previous_exit),
+            Some((one, State::Exited(exit))) => (self.waiting(waiting), Some((one, exit))),
+            _ if self.has_ended() && self.initialised => (never_seen(), previous_exit),
+            Some((_, State::Created | State::Unknown)) | None => (self.waiting(waiting), previous_exit),
         };
         // What the runtime no longer knows, the document still does.
         let last_state = match last {
@@ -128,6 +168,7 @@ impl Sides<'_> {
                 started && (container.readiness_probe.is_none() || probed.readiness == Some(true))
             }
         };
+        let given = latest.and_then(|one| self.memory.given.get(&one.id));
         ContainerStatus {
             allocated_resources: container.resources.as_ref().and_then(|set| set.requests.clone()),
             container_id: latest
@@ -141,37 +182,48 @@ impl Sides<'_> {
             last_state: Some(last_state.unwrap_or_default()),
             name: name.clone(),
             ready,
-            resources: container
-                .resources
-                .clone()
-                .filter(|set| set.limits.is_some() || set.requests.is_some()),
+            resources: Some(given.or(container.resources.as_ref()).cloned().unwrap_or_default()),
             restart_count: latest.map_or_else(
                 || old.map_or(0, |old| old.restart_count),
                 |one| i32::try_from(one.attempt).unwrap_or(i32::MAX),
             ),
             started: Some(if role == Role::Init { latest.is_some_and(Seen::is_running) } else { started }),
             state: Some(state),
+            volume_mounts: container
+                .volume_mounts
+                .as_ref()
+                .map(|mounts| mounts.iter().map(mount_status).collect()),
             ..ContainerStatus::default()
         }
     }
 
-    fn old_status(&self, name: &str) -> Option<&ContainerStatus> {
-        let all = [
-            &self.old.init_container_statuses,
-            &self.old.container_statuses,
-            &self.old.ephemeral_container_statuses,
-        ];
-        all.into_iter().flatten().flatten().find(|one| one.name == name)
+    fn has_ended(&self) -> bool {
+        self.ending && self.seen.running().next().is_none()
     }
 
-    fn waiting(&self, role: Role, why: Option<&(String, String)>) -> ContainerState {
-        let has_inits =
-            self.pod.spec().is_some_and(|spec| spec.init_containers.iter().flatten().next().is_some());
-        let default = match role {
-            Role::Init | Role::Sidecar => "PodInitializing",
-            Role::Main if has_inits && !self.initialised => "PodInitializing",
-            Role::Main | Role::Ephemeral => "ContainerCreating",
+    /// A final one only when nothing runs any more, sidecars included: it tells others that the pod's room is free.
+    fn phase(&self, mains: &[ContainerStatus]) -> &str {
+        let has_run = |main: &ContainerStatus| {
+            [&main.state, &main.last_state]
+                .into_iter()
+                .flatten()
+                .any(|state| state.running.is_some() || state.terminated.is_some())
         };
+        let went_well = |main: &ContainerStatus| {
+            self.seen.latest(&main.name).and_then(Seen::exit).is_some_and(|exit| exit.code == 0)
+        };
+        match self.old.phase.as_deref() {
+            Some(last @ ("Succeeded" | "Failed")) => last,
+            _ if self.has_ended() && self.memory.end.is_none() && mains.iter().all(went_well) => "Succeeded",
+            _ if self.has_ended() => "Failed",
+            _ if mains.iter().all(has_run) => "Running",
+            _ => "Pending",
+        }
+    }
+
+    fn waiting(&self, why: Option<&(String, String)>) -> ContainerState {
+        let has_inits = self.pod.containers().any(|(role, _)| role != Role::Main);
+        let default = if has_inits { "PodInitializing" } else { "ContainerCreating" };
         let (reason, message) = match why {
             Some((reason, message)) => {
                 (reason.clone(), Some(message.clone()).filter(|text| !text.is_empty()))
@@ -205,154 +257,27 @@ fn terminated(one: &Seen, exit: &Exit) -> ContainerState {
     ContainerState { terminated: Some(terminated), ..Default::default() }
 }
 
-fn phase(
-    pod: &Pod,
-    roles: &[(Role, Container)],
-    inits: &[ContainerStatus],
-    mains: &[ContainerStatus],
-    memory: &Memory,
-    seen: &Observed,
-) -> &'static str {
-    let policy = pod.restart_policy();
-    let ending = pod.is_deleted() || memory.end.is_some();
-    let role_of = |name: &str| roles.iter().find(|(_, one)| one.name == name).map(|(role, _)| *role);
-    let code = |one: &ContainerStatus| one.state.as_ref()?.terminated.as_ref().map(|ended| ended.exit_code);
-    let nothing_runs = seen.running().next().is_none();
-    if memory.end.is_some() && nothing_runs {
-        return "Failed";
-    }
-    let main_exists = mains.iter().any(|one| one.container_id.is_some() || one.restart_count > 0);
-    let plain_inits = inits.iter().filter(|one| role_of(&one.name) == Some(Role::Init));
-    for init in plain_inits.filter(|_| !main_exists) {
-        match code(init) {
-            Some(0) => {}
-            Some(_) if policy == RestartPolicy::Never || (ending && nothing_runs) => return "Failed",
-            _ if ending && nothing_runs => return "Failed",
-            _ => return "Pending",
-        }
-    }
-    let (mut waiting, mut running, mut stopped, mut succeeded) = (0, 0, 0, 0);
-    for main in mains {
-        let state = main.state.clone().unwrap_or_default();
-        if state.running.is_some() {
-            running += 1;
-        } else if let Some(ended) = state.terminated {
-            stopped += 1;
-            succeeded += usize::from(ended.exit_code == 0);
-        } else if main.last_state.as_ref().is_some_and(|last| last.terminated.is_some()) {
-            stopped += 1;
-        } else {
-            waiting += 1;
-        }
-    }
-    if waiting > 0 {
-        // A pod that was deleted before it ran will not.
-        return if ending && nothing_runs { "Failed" } else { "Pending" };
-    }
-    match (running, stopped) {
-        (1.., _) => "Running",
-        (0, 1..) if policy == RestartPolicy::Always && !(ending && nothing_runs) => "Running",
-        (0, 1..) if stopped == succeeded => "Succeeded",
-        (0, 1..) if policy == RestartPolicy::Never || (ending && nothing_runs) => "Failed",
-        (0, 1..) => "Running",
-        _ => "Pending",
-    }
+/// Of a container whose pod ended before it ran.
+fn never_seen() -> ContainerState {
+    let terminated = ContainerStateTerminated {
+        exit_code: recall::UNKNOWN_CODE,
+        reason: Some(recall::UNKNOWN.to_owned()),
+        message: Some(recall::UNKNOWN_MESSAGE.to_owned()),
+        ..Default::default()
+    };
+    ContainerState { terminated: Some(terminated), ..Default::default() }
 }
 
-fn conditions(
-    pod: &Pod,
-    roles: &[(Role, Container)],
-    status: &PodStatus,
-    sandbox_ready: bool,
-    initialised: bool,
-    now: Timestamp,
-) -> Vec<PodCondition> {
-    let phase = status.phase.as_deref().unwrap_or_default();
-    let all = |list: &Option<Vec<ContainerStatus>>| list.clone().unwrap_or_default();
-    let sidecar = |one: &ContainerStatus| {
-        roles.iter().any(|(role, container)| *role == Role::Sidecar && container.name == one.name)
-    };
-    let inits = all(&status.init_container_statuses);
-    let unready: Vec<String> = inits
-        .iter()
-        .filter(|one| sidecar(one))
-        .chain(&all(&status.container_statuses))
-        .filter(|one| !one.ready)
-        .map(|one| one.name.clone())
-        .collect();
-    let incomplete: Vec<String> = inits
-        .iter()
-        .filter(|one| if sidecar(one) { one.started != Some(true) } else { !one.ready })
-        .map(|one| one.name.clone())
-        .collect();
-
-    let yes = || ("True", None, None);
-    let no = |reason: &str, message: Option<String>| ("False", Some(reason.to_owned()), message);
-    let containers_ready = match phase {
-        "Succeeded" => no("PodCompleted", None),
-        "Failed" => no("PodFailed", None),
-        _ if unready.is_empty() => yes(),
-        _ => {
-            no("ContainersNotReady", Some(format!("containers with unready status: [{}]", unready.join(" "))))
-        }
-    };
-    let gates = pod.spec().and_then(|spec| spec.readiness_gates.as_deref()).unwrap_or_default();
-    let open = |gate: &str| {
-        pod.status
-            .iter()
-            .flat_map(|status| status.conditions.iter().flatten())
-            .any(|one| one.type_ == gate && one.status == "True")
-    };
-    let closed: Vec<String> = gates
-        .iter()
-        .filter(|gate| !open(&gate.condition_type))
-        .map(|gate| {
-            format!(
-                "corresponding condition of pod readiness gate \"{}\" does not exist.",
-                gate.condition_type
-            )
-        })
-        .collect();
-    let ready = if containers_ready.0 == "True" && !closed.is_empty() {
-        no("ReadinessGatesNotReady", Some(closed.join(", ")))
-    } else {
-        containers_ready.clone()
-    };
-    let initialised = match phase {
-        "Succeeded" => ("True", Some("PodCompleted".to_owned()), None),
-        _ if initialised => yes(),
-        _ => no(
-            "ContainersNotInitialized",
-            Some(format!("containers with incomplete status: [{}]", incomplete.join(" "))),
-        ),
-    };
-    let sandbox = if sandbox_ready { yes() } else { ("False", None, None) };
-
-    let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    let mut set = |kind: &str, (value, reason, message): (&str, Option<String>, Option<String>)| {
-        let old = conditions.iter().position(|one| one.type_ == kind);
-        let same = old.map(|at| &conditions[at]).filter(|one| one.status == value);
-        let since = same.and_then(|one| one.last_transition_time.clone()).unwrap_or(Time(seconds(now)));
-        let fresh = PodCondition {
-            last_probe_time: None,
-            last_transition_time: Some(since),
-            message,
-            observed_generation: pod.metadata.generation,
-            reason,
-            status: value.to_owned(),
-            type_: kind.to_owned(),
-        };
-        match old {
-            Some(at) => conditions[at] = fresh,
-            None => conditions.push(fresh),
-        }
-    };
-    set("PodReadyToStartContainers", sandbox);
-    set("Initialized", initialised);
-    set("Ready", ready);
-    set("ContainersReady", containers_ready);
-    set("PodScheduled", yes());
-    conditions
+fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
+    let read_only = mount.read_only.filter(|read_only| *read_only);
+    let recursive = matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
+    VolumeMountStatus {
+        name: mount.name.clone(),
+        mount_path: mount.mount_path.clone(),
+        read_only,
+        recursive_read_only: read_only.map(|_| if recursive { "Enabled" } else { "Disabled" }.to_owned()),
+        ..Default::default()
+    }
 }
 
 /// The API's times have no fractions.

@@ -40,6 +40,7 @@ impl Case {
                 name: name.into(),
                 sandbox: "s0".into(),
                 attempt,
+                run: 0,
                 mark: mark(&container),
                 image: "roadstead.local/demo:1".into(),
                 image_ref: "sha256:1".into(),
@@ -126,7 +127,7 @@ fn phases_and_conditions_follow_the_containers() {
         .check("Pending | Initialized Ready ContainersReady | a:running:false main:PodInitializing:false");
     case(inits.clone())
         .exited("a", 0)
-        .check("Pending | Ready ContainersReady | a:ended(0):true main:ContainerCreating:false");
+        .check("Pending | Ready ContainersReady | a:ended(0):true main:PodInitializing:false");
     case(inits.clone())
         .exited("a", 1)
         .check("Failed | Initialized Ready ContainersReady | a:ended(1):false main:PodInitializing:false");
@@ -234,4 +235,28 @@ fn a_lost_container_ended_for_an_unknown_reason() {
         crate::lifecycle::recall::recall(&mut again, &status, at(200));
         assert_eq!(again.containers[0].exit().map(|exit| exit.finished), Some(at(100)), "{policy}");
     }
+}
+
+#[test]
+fn a_pod_is_over_when_its_sidecars_are_however_they_end() {
+    let spec = json!({ "restartPolicy": "Never",
+        "initContainers": [{ "name": "side", "restartPolicy": "Always" }], "containers": [{ "name": "main" }] });
+    let done = || case(spec.clone()).exited("main", 0);
+    done().runs("side").check("Running | Ready ContainersReady | side:running:true main:ended(0):false");
+    done()
+        .exited("side", 137)
+        .check("Succeeded | Ready ContainersReady | side:ended(137):false main:ended(0):false");
+}
+
+#[test]
+fn an_eviction_outlives_the_kubelet_that_began_it() {
+    use crate::lifecycle::memory::End;
+    let spec = json!({ "containers": [{ "name": "main" }] });
+    let mut first = case(spec.clone()).runs("main");
+    first.memory.end = Some(End { disruption: true, ..End::new("Preempting", "for another") });
+    let mut second = case(spec).exited("main", 0);
+    second.pod.status = Some(first.tell());
+    recall::adopt(&second.pod, &second.seen, &mut second.memory);
+    assert_eq!(second.memory.end, first.memory.end);
+    second.check("Failed | Ready ContainersReady | main:ended(0):false");
 }

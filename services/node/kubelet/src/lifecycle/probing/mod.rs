@@ -1,19 +1,27 @@
 //! Probes and hooks: questions that a node asks a container.
 //!
-//! [`ask`] asks once. [`run`] keeps asking as a probe says, and reports each change of its verdict. What follows
-//! from a verdict is the plan's business.
+//! Here are the ways to ask once; [`schedule`] keeps asking as a probe says.
+
+pub mod schedule;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
-use k8s_openapi::api::core::v1::{Container, ExecAction, GRPCAction, HTTPGetAction, Probe, TCPSocketAction};
+use k8s_openapi::api::core::v1::{
+    Container, ExecAction, GRPCAction, HTTPGetAction, Pod, Probe, TCPSocketAction,
+};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use node_runtime::Cri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+
+use super::observed::Observed;
+use crate::shared::Shared;
+use crate::translate::env::expand;
 
 /// How much of an answer is read; upstream's limit for probes.
 const BODY_BYTES: usize = 10 << 10;
@@ -32,9 +40,13 @@ pub enum Question {
 }
 
 impl Question {
-    pub fn of_probe(probe: &Probe) -> Option<Question> {
+    /// A command may name those variables of `container` whose values are in the spec.
+    fn of_probe(probe: &Probe, container: &Container) -> Option<Question> {
         if let Some(exec) = &probe.exec {
-            Some(Question::Exec(exec.clone()))
+            let value_of =
+                |name: &str| container.env.iter().flatten().rfind(|one| one.name == name)?.value.clone();
+            let command = exec.command.iter().flatten().map(|word| expand(word, &value_of)).collect();
+            Some(Question::Exec(ExecAction { command: Some(command) }))
         } else if let Some(http) = &probe.http_get {
             Some(Question::Http(http.clone()))
         } else if let Some(tcp) = &probe.tcp_socket {
@@ -67,113 +79,74 @@ pub struct Whom {
     pub ip: String,
 }
 
-/// Asks once. `Err` says why the answer is no, in upstream's words where they are known to be read.
-pub async fn ask(whom: &Whom, question: &Question, timeout: Duration) -> Result<(), String> {
+impl Whom {
+    /// The container `id` of a pod.
+    pub fn new(shared: &Shared, pod: &Pod, seen: &Observed, container: &Container, id: &str) -> Whom {
+        let ip = shared.pod_ips(pod, seen).into_iter().next().unwrap_or_default();
+        Whom { cri: shared.cri.clone(), container_id: id.to_owned(), container: container.clone(), ip }
+    }
+}
+
+/// Why there was no yes, in upstream's words where they are known to be read.
+enum Refusal {
+    No(String),
+    /// The runtime is away or could not run the command, which says nothing of the container's health.
+    NotAsked(String),
+}
+
+/// Runs a hook. One by HTTP is delivered once there is an answer, whatever its status.
+pub async fn run_hook(whom: &Whom, question: &Question, timeout: Duration) -> Result<(), String> {
     match question {
-        Question::Exec(exec) => ask_exec(whom, exec, timeout).await,
-        Question::Http(http) => within(timeout, ask_http(whom, http)).await,
+        Question::Http(http) => within(timeout, ask_http(whom, http, "kube-lifecycle/1.36")).await.map(drop),
+        other => ask(whom, other, timeout).await.map_err(|(Refusal::No(why) | Refusal::NotAsked(why))| why),
+    }
+}
+
+async fn ask(whom: &Whom, question: &Question, timeout: Duration) -> Result<(), Refusal> {
+    let answer = match question {
+        Question::Exec(exec) => return ask_exec(whom, exec, timeout).await,
+        Question::Http(http) => match within(timeout, ask_http(whom, http, "kube-probe/1.36")).await {
+            Ok(200..=399) => Ok(()),
+            Ok(code) => Err(format!("HTTP probe failed with statuscode: {code}")),
+            Err(why) => Err(why),
+        },
         Question::Tcp(tcp) => within(timeout, ask_tcp(whom, tcp)).await,
         Question::Grpc(grpc) => within(timeout, ask_grpc(whom, grpc, timeout)).await,
         Question::Sleep(pause) => {
             tokio::time::sleep(*pause).await;
             Ok(())
         }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum ProbeKind {
-    Startup,
-    Liveness,
-    Readiness,
-}
-
-impl ProbeKind {
-    pub fn name(self) -> &'static str {
-        match self {
-            ProbeKind::Startup => "Startup",
-            ProbeKind::Liveness => "Liveness",
-            ProbeKind::Readiness => "Readiness",
-        }
-    }
-}
-
-/// Counts answers up to the thresholds.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
-    last: Option<bool>,
-    row: u32,
-}
-
-impl Tally {
-    /// Takes one answer; gives the verdict once there have been enough of its kind in a row.
-    pub fn count(&mut self, fine: bool, successes: u32, failures: u32) -> Option<bool> {
-        self.row = if self.last == Some(fine) { self.row.saturating_add(1) } else { 1 };
-        self.last = Some(fine);
-        let enough = if fine { successes.max(1) } else { failures.max(1) };
-        (self.row >= enough).then_some(fine)
-    }
-}
-
-/// Asks as often as `probe` says, for ever; `tell` hears every verdict that changed, `fail` every single failure.
-pub async fn run(
-    whom: Whom,
-    kind: ProbeKind,
-    probe: Probe,
-    tell: impl Fn(bool) + Send,
-    fail: impl Fn(&str) + Send,
-) {
-    let Some(question) = Question::of_probe(&probe) else { return };
-    let seconds = |value: Option<i32>, default: u64| {
-        value.and_then(|s| u64::try_from(s).ok()).filter(|s| *s > 0).unwrap_or(default)
     };
-    let timeout = Duration::from_secs(seconds(probe.timeout_seconds, 1));
-    let period = Duration::from_secs(seconds(probe.period_seconds, 10));
-    let threshold = |value: Option<i32>, default: u32| {
-        value.and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 0).unwrap_or(default)
-    };
-    let (successes, failures) =
-        (threshold(probe.success_threshold, 1), threshold(probe.failure_threshold, 3));
-    tokio::time::sleep(Duration::from_secs(seconds(probe.initial_delay_seconds, 0))).await;
-    let mut ticks = tokio::time::interval(period);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut tally = Tally::default();
-    let mut told = None;
-    loop {
-        ticks.tick().await;
-        let answer = ask(&whom, &question, timeout).await;
-        if let Err(reason) = &answer {
-            fail(reason);
-        }
-        let verdict = tally.count(answer.is_ok(), successes, failures);
-        if verdict.is_some() && verdict != told {
-            told = verdict;
-            verdict.into_iter().for_each(&tell);
-        }
-        // A container that failed is about to be replaced, one that started needs no more asking.
-        match (kind, verdict) {
-            (ProbeKind::Startup, Some(_)) | (ProbeKind::Liveness, Some(false)) => return,
-            _ => {}
-        }
-    }
+    answer.map_err(Refusal::No)
 }
 
-async fn within(timeout: Duration, question: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+async fn within<T>(
+    timeout: Duration,
+    question: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
     match tokio::time::timeout(timeout, question).await {
         Ok(answer) => answer,
         Err(_) => Err(format!("context deadline exceeded: no answer within {} s", timeout.as_secs())),
     }
 }
 
-async fn ask_exec(whom: &Whom, exec: &ExecAction, timeout: Duration) -> Result<(), String> {
+async fn ask_exec(whom: &Whom, exec: &ExecAction, timeout: Duration) -> Result<(), Refusal> {
     let command = exec.command.clone().unwrap_or_default();
-    match whom.cri.exec_sync(&whom.container_id, command, timeout).await {
+    match whom.cri.exec_sync(&whom.container_id, command.clone(), timeout).await {
         Ok(answer) if answer.exit_code == 0 => Ok(()),
         Ok(answer) => {
             let said = [answer.stdout, answer.stderr].concat();
-            Err(String::from_utf8_lossy(&said[..said.len().min(BODY_BYTES)]).into_owned())
+            Err(Refusal::No(String::from_utf8_lossy(&said[..said.len().min(BODY_BYTES)]).into_owned()))
         }
-        Err(error) => Err(format!("command timed out or failed: {}", error.message)),
+        // The runtime's word that the command was late, unlike ours that the runtime is.
+        Err(error) if error.code == tonic::Code::DeadlineExceeded && error.message.contains("timeout") => {
+            Err(Refusal::No(format!(
+                "command timed out: {:?} timed out after {}s",
+                command.join(" "),
+                timeout.as_secs()
+            )))
+        }
+        Err(error) => Err(Refusal::NotAsked(error.message)),
     }
 }
 
@@ -183,38 +156,57 @@ async fn ask_tcp(whom: &Whom, tcp: &TCPSocketAction) -> Result<(), String> {
     dial(host, port).await.map(drop)
 }
 
-async fn ask_http(whom: &Whom, http: &HTTPGetAction) -> Result<(), String> {
-    let host = http.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&whom.ip).to_owned();
-    let port = port(&http.port, &whom.container)?;
-    let https = http.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
-    let mut path = http.path.clone().unwrap_or_default();
+/// The status of the last answer.
+async fn ask_http(whom: &Whom, http: &HTTPGetAction, agent: &'static str) -> Result<u16, String> {
+    let host = http.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&whom.ip);
+    let scheme = http.scheme.as_deref().unwrap_or("http").to_lowercase();
+    let path = http.path.as_deref().unwrap_or_default().trim_start_matches('/').replace(' ', "%20");
+    let url = format!("{scheme}://{}:{}/{path}", bracketed(host), port(&http.port, &whom.container)?);
+    let mut url: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
+    let headers = headers(http, agent).map_err(|error| error.to_string())?;
     for _ in 0..=REDIRECTS {
-        if !path.starts_with('/') {
-            path.insert(0, '/');
-        }
-        let url = format!("{}://{host}:{port}{path}", if https { "https" } else { "http" });
-        let failed = |reason: String| format!("Get \"{url}\": {reason}");
-        let (status, location) = get(&host, port, https, &path, http).await.map_err(failed)?;
-        match (status.as_u16(), location) {
-            // A redirect elsewhere counts as an answer: the node asks nobody but the pod.
-            (300..=399, Some(location)) => match local_path(&location, &host) {
-                Some(next) => path = next,
-                None => return Ok(()),
-            },
-            (200..=399, _) => return Ok(()),
-            (code, _) => return Err(format!("HTTP probe failed with statuscode: {code}")),
+        let (status, location) =
+            get(host, &url, headers.clone()).await.map_err(|why| format!("Get \"{url}\": {why}"))?;
+        // A redirect elsewhere counts as an answer: the node asks nobody but the pod.
+        match location.filter(|_| status.is_redirection()).and_then(|location| redirected(&url, &location)) {
+            Some(next) => url = next,
+            None => return Ok(status.as_u16()),
         }
     }
     Err(format!("stopped after {REDIRECTS} redirects"))
 }
 
-/// The path of a redirect that stays on the same host.
-fn local_path(location: &str, host: &str) -> Option<String> {
-    if location.starts_with('/') && !location.starts_with("//") {
-        return Some(location.to_owned());
+/// Those that the pod names, and defaults for others; an empty value takes a default away.
+fn headers(http: &HTTPGetAction, agent: &'static str) -> Result<HeaderMap, http::Error> {
+    let mut headers = HeaderMap::new();
+    for header in http.http_headers.iter().flatten() {
+        headers.append(HeaderName::try_from(&header.name)?, HeaderValue::try_from(&header.value)?);
     }
-    let uri: http::Uri = location.parse().ok()?;
-    (uri.host()? == host).then(|| uri.path_and_query().map_or("/".to_owned(), ToString::to_string))
+    for (name, default) in [("accept", "*/*"), ("connection", "close"), ("user-agent", agent)] {
+        if headers.entry(name).or_insert(HeaderValue::from_static(default)).is_empty() {
+            headers.remove(name);
+        }
+    }
+    Ok(headers)
+}
+
+/// Where a redirect leads, if that is on the same host.
+fn redirected(from: &Uri, location: &str) -> Option<Uri> {
+    let (scheme, authority) = (from.scheme()?, from.authority()?);
+    let next = if location.starts_with("//") {
+        format!("{scheme}:{location}")
+    } else if location.starts_with('/') {
+        format!("{scheme}://{authority}{location}")
+    } else if location.contains("://") {
+        location.to_owned()
+    } else {
+        format!("{scheme}://{authority}{}/{location}", from.path().rsplit_once('/')?.0)
+    };
+    next.parse().ok().filter(|next: &Uri| next.host() == from.host())
+}
+
+fn bracketed(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -222,12 +214,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 async fn get(
     host: &str,
-    port: u16,
-    https: bool,
-    path: &str,
-    wanted: &HTTPGetAction,
+    url: &Uri,
+    headers: HeaderMap,
 ) -> Result<(http::StatusCode, Option<String>), String> {
-    let tcp = dial(host, port).await?;
+    let https = url.scheme_str() == Some("https");
+    let tcp = dial(host, url.port_u16().unwrap_or(if https { 443 } else { 80 })).await?;
     let stream: Box<dyn Stream> =
         if https { Box::new(untrusting_tls(tcp, host).await?) } else { Box::new(tcp) };
     let text = |error: &dyn std::error::Error| crate::translate::container::chain(error);
@@ -235,19 +226,10 @@ async fn get(
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| text(&error))?;
     let connection = tokio::spawn(connection);
     let abort = AbortOnDrop(connection.abort_handle());
-    let mut request = http::Request::get(path)
-        .header("host", format!("{host}:{port}"))
-        .header("accept", "*/*")
-        .header("connection", "close")
-        .header("user-agent", "kube-probe/1.36");
-    if let Some(headers) = request.headers_mut() {
-        for header in wanted.http_headers.iter().flatten() {
-            let name = http::HeaderName::try_from(&header.name).map_err(|error| text(&error))?;
-            let value = http::HeaderValue::try_from(&header.value).map_err(|error| text(&error))?;
-            headers.insert(name, value);
-        }
-    }
-    let request = request.body(Empty::<bytes::Bytes>::new()).map_err(|error| text(&error))?;
+    let request = http::Request::get(url.path_and_query().map_or("/", |path| path.as_str()))
+        .header("host", url.authority().map_or(host, |authority| authority.as_str()));
+    let mut request = request.body(Empty::<bytes::Bytes>::new()).map_err(|error| text(&error))?;
+    request.headers_mut().extend(headers);
     let answer = sender.send_request(request).await.map_err(|error| text(&error))?;
     let status = answer.status();
     let location = answer.headers().get("location").and_then(|value| value.to_str().ok()).map(str::to_owned);
@@ -337,7 +319,7 @@ struct HealthCheckResponse {
 const SERVING: i32 = 1;
 
 async fn ask_grpc(whom: &Whom, grpc: &GRPCAction, timeout: Duration) -> Result<(), String> {
-    let host = if whom.ip.contains(':') { format!("[{}]", whom.ip) } else { whom.ip.clone() };
+    let host = bracketed(&whom.ip);
     let text = |error: &dyn std::error::Error| crate::translate::container::chain(error);
     let endpoint = tonic::transport::Endpoint::try_from(format!("http://{host}:{}", grpc.port));
     let channel = endpoint.map_err(|error| text(&error))?.connect_timeout(timeout).connect().await;
@@ -373,37 +355,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_need_enough_answers_in_a_row() {
-        for (successes, failures, answers, verdicts) in [
-            (1, 3, "fff", "--f"),
-            (1, 3, "ffsff", "--s--"),
-            (2, 1, "sfss", "-f-s"),
-            (1, 1, "sf", "sf"),
-            (0, 0, "fs", "fs"),
-        ] {
-            let mut tally = Tally::default();
-            let found: String = answers
-                .chars()
-                .map(|answer| match tally.count(answer == 's', successes, failures) {
-                    Some(true) => 's',
-                    Some(false) => 'f',
-                    None => '-',
-                })
-                .collect();
-            assert_eq!(found, verdicts, "{answers}");
-        }
-    }
-
-    #[test]
     fn only_redirects_to_the_same_host_are_followed() {
         for (location, path) in [
-            ("/next?x=1", Some("/next?x=1")),
-            ("http://10.0.0.1:8080/a", Some("/a")),
+            ("/next?x=1", Some("http://10.0.0.1:81/next?x=1")),
+            ("https://10.0.0.1:8443/a", Some("https://10.0.0.1:8443/a")),
+            ("c", Some("http://10.0.0.1:81/a/c")),
             ("http://example.org/", None),
             ("//example.org/", None),
             ("not a url at all", None),
         ] {
-            assert_eq!(local_path(location, "10.0.0.1").as_deref(), path, "{location}");
+            assert_eq!(
+                redirected(&Uri::from_static("http://10.0.0.1:81/a/b"), location),
+                path.map(Uri::from_static),
+                "{location}"
+            );
         }
     }
 }

@@ -1,0 +1,95 @@
+//! Which entries of a pull secret are for an image, by "Interpretation of config.json" in the documentation.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use k8s_openapi::api::core::v1::Secret;
+use node_runtime::cri::AuthConfig;
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct DockerConfig {
+    auths: BTreeMap<String, DockerAuth>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DockerAuth {
+    username: String,
+    password: String,
+    /// `username:password` in base64.
+    auth: String,
+}
+
+/// The credentials for `repository` (`host/path`), the most specific first.
+pub fn of(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
+    let file = |name: &str| secret.data.as_ref()?.get(name);
+    let entries = match file(".dockerconfigjson") {
+        Some(new) => serde_json::from_slice::<DockerConfig>(&new.0).ok().map(|config| config.auths),
+        None => file(".dockercfg").and_then(|old| serde_json::from_slice(&old.0).ok()),
+    };
+    let fitting = entries.unwrap_or_default().into_iter().rev().filter(|(key, _)| covers(key, repository));
+    fitting.map(|(_, entry)| entry.decoded()).collect()
+}
+
+impl DockerAuth {
+    fn decoded(self) -> AuthConfig {
+        let pair =
+            base64::engine::general_purpose::STANDARD_NO_PAD.decode(self.auth.trim().trim_end_matches('='));
+        let pair = String::from_utf8(pair.unwrap_or_default()).unwrap_or_default();
+        let (username, password) = pair.split_once(':').unwrap_or((&self.username, &self.password));
+        // No `server_address`: containerd withholds credentials unless that is a URL of the very host it dials.
+        AuthConfig { username: username.to_owned(), password: password.to_owned(), ..AuthConfig::default() }
+    }
+}
+
+fn covers(key: &str, repository: &str) -> bool {
+    let key = key.trim_start_matches("https://").trim_start_matches("http://");
+    let (pattern, prefix) = key.split_once('/').unwrap_or((key, ""));
+    let pattern =
+        if matches!(pattern, "index.docker.io" | "registry-1.docker.io") { "docker.io" } else { pattern };
+    let prefix = prefix.strip_prefix("v1/").or(prefix.strip_prefix("v2/")).unwrap_or(prefix);
+    let (host, path) = repository.split_once('/').unwrap_or((repository, ""));
+    let (pattern, wanted_port) = pattern.rsplit_once(':').unwrap_or((pattern, ""));
+    let (host, port) = host.rsplit_once(':').unwrap_or((host, ""));
+    let fits = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
+        Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        None => pattern == label,
+    };
+    port == wanted_port
+        && path.starts_with(prefix)
+        && pattern.split('.').count() == host.split('.').count()
+        && pattern.split('.').zip(host.split('.')).all(fits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::ByteString;
+    use serde_json::json;
+
+    #[test]
+    fn credentials_are_those_of_the_registry() {
+        let config = json!({ "auths": {
+            "https://index.docker.io/v1/": { "auth": base64::engine::general_purpose::STANDARD.encode("hub:p") },
+            "*.example.org": { "username": "any", "password": "p" },
+            "eu.example.org/team": { "username": "team", "password": "p" },
+        } });
+        let data = [(".dockerconfigjson".to_owned(), ByteString(config.to_string().into_bytes()))];
+        let secret = Secret { data: Some(data.into()), ..Secret::default() };
+        for (repository, expected) in [
+            ("docker.io/library/busybox", "hub:p"),
+            ("eu.example.org/team/app", "team:p any:p"),
+            ("eu.example.org/other/app", "any:p"),
+            ("eu.example.org:5000/app", ""),
+            ("eu.example.org.evil.test/app", ""),
+            ("example.org/app", ""),
+        ] {
+            let found: Vec<_> = of(&secret, repository)
+                .iter()
+                .map(|one| format!("{}:{}", one.username, one.password))
+                .collect();
+            assert_eq!(found.join(" "), expected, "{repository}");
+        }
+    }
+}

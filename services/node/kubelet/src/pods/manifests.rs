@@ -1,0 +1,146 @@
+//! Static pods: those that files of this node ask for, with or without a cluster ("Create static Pods").
+//!
+//! A pod's uid is a digest of what its file says, so a changed file is another pod, and a restarted kubelet finds
+//! the same ones again.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Pod, Toleration, Volume};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::pod::{PodExt, SOURCE};
+use crate::translate::env;
+
+/// The folder as it was last read.
+pub struct Manifests {
+    folder: PathBuf,
+    node: String,
+    /// The text of each file, and the last pod that it held: a slip in editing ends nothing.
+    files: BTreeMap<PathBuf, (Vec<u8>, Option<Arc<Pod>>)>,
+}
+
+impl Manifests {
+    pub fn new(folder: &Path, node: &str) -> Manifests {
+        Manifests { folder: folder.to_owned(), node: node.to_owned(), files: BTreeMap::new() }
+    }
+
+    /// The pods that the folder asks for now. A file that is not valid is reported once.
+    pub fn read(&mut self) -> Vec<Arc<Pod>> {
+        self.files.retain(|path, _| path.try_exists().unwrap_or(true));
+        for entry in std::fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            let path = entry.path();
+            if entry.file_name().as_encoded_bytes().starts_with(b".") || !path.is_file() {
+                continue;
+            }
+            let Ok(text) = std::fs::read(&path) else { continue };
+            let (known, pod) = self.files.entry(path.clone()).or_default();
+            if *known != text {
+                match parse(&text, &self.node) {
+                    Ok(parsed) => *pod = Some(Arc::new(parsed)),
+                    Err(why) => tracing::warn!(file = %path.display(), why, "not a valid static pod"),
+                }
+                *known = text;
+            }
+        }
+        self.files.values().filter_map(|(_, pod)| pod.clone()).collect()
+    }
+}
+
+fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
+    let mut document: Value = serde_yaml::from_slice(text).map_err(|error| error.to_string())?;
+    quote_amounts(&mut document, false);
+    document.sort_all_objects();
+    let uid = hex::encode(&Sha256::digest(format!("{node} {document}"))[..16]);
+    let written: Pod = serde_json::from_value(document).map_err(|error| error.to_string())?;
+    check(&written)?;
+
+    let ObjectMeta { name, namespace, labels, annotations, .. } = written.metadata;
+    let mut annotations = annotations.unwrap_or_default();
+    annotations.insert(SOURCE.to_owned(), "file".to_owned());
+    annotations.insert("kubernetes.io/config.hash".to_owned(), uid.clone());
+    let metadata = ObjectMeta {
+        name: name.map(|name| format!("{name}-{node}")),
+        namespace: namespace.or_else(|| Some("default".to_owned())),
+        uid: Some(uid),
+        labels,
+        annotations: Some(annotations),
+        ..ObjectMeta::default()
+    };
+    let mut spec = written.spec.unwrap_or_default();
+    spec.node_name = Some(node.to_owned());
+    // No taint drives it away, so none should have its mirror deleted over and over.
+    let (operator, effect) = (Some("Exists".to_owned()), Some("NoExecute".to_owned()));
+    spec.tolerations.get_or_insert_default().push(Toleration { operator, effect, ..Toleration::default() });
+    Ok(Pod { metadata, spec: Some(spec), status: None })
+}
+
+/// What no API server has checked, and the node relies on: names become paths.
+fn check(pod: &Pod) -> Result<(), String> {
+    let spec = pod.spec().filter(|spec| !spec.containers.is_empty()).ok_or("it has no containers")?;
+    let volumes = spec.volumes.as_deref().unwrap_or_default();
+    let parts = pod.containers().map(|(_, one)| &one.name).chain(volumes.iter().map(|one| &one.name));
+    for name in parts.chain(&pod.metadata.namespace).map(String::as_str).chain([pod.name()]) {
+        let plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
+        if !name.starts_with(plain) || !name.chars().all(|letter| plain(letter) || "-.".contains(letter)) {
+            return Err(format!("{name:?} is not a valid name"));
+        }
+    }
+    let is_local = |one: &Volume| {
+        one.host_path.is_some()
+            || one.empty_dir.is_some()
+            || one.downward_api.is_some()
+            || one.image.is_some()
+    };
+    let refers = spec.service_account_name.is_some()
+        || spec.image_pull_secrets.is_some()
+        || !volumes.iter().all(is_local)
+        || pod.containers().any(|(_, one)| env::references(one) != (Vec::new(), Vec::new()));
+    if refers { Err("static pods may not reference API objects".to_owned()) } else { Ok(()) }
+}
+
+/// `cpu: 0.5` is a number to YAML and a text to the API's types.
+fn quote_amounts(value: &mut Value, is_amount: bool) {
+    match value {
+        Value::Number(number) if is_amount => *value = number.to_string().into(),
+        Value::Array(items) => items.iter_mut().for_each(|item| quote_amounts(item, is_amount)),
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                quote_amounts(field, is_amount || name == "resources");
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WEB: &str = "{kind: Pod, metadata: {name: web}, spec: {containers: [{name: a, resources: {limits: {cpu: 0.5}}}]}}";
+
+    #[test]
+    fn only_a_valid_change_makes_another_pod() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut manifests = Manifests::new(folder.path(), "n1");
+        let mut after = |text: &str| {
+            std::fs::write(folder.path().join("web.yaml"), text).unwrap();
+            manifests.read().remove(0)
+        };
+        let first = after(WEB);
+        assert_eq!((first.namespace(), first.name(), first.is_critical()), ("default", "web-n1", true));
+        for (old, new, is_same) in [
+            ("{kind", "# a note\n{kind", true),
+            ("}]}}", "", true),
+            ("Pod", "Service", true),
+            ("name: a", "name: ../a", true),
+            ("name: a", "name: a, envFrom: [{secretRef: {name: s}}]", true),
+            ("0.5", "1", false),
+        ] {
+            assert_eq!(after(&WEB.replace(old, new)).uid() == first.uid(), is_same, "{new}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Connections to the kubelet's port: how many, their TLS, and whose certificate is at the other end.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use base_net::pki::{Issued, certs_from_pem, key_from_pem};
+use base_net::shares::Shares;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tokio_rustls::TlsAcceptor;
+
+use super::ServerError;
+
+/// Connections at the same time: the API server keeps few, each `kubectl logs -f` and `exec` is one.
+const CONNECTIONS: usize = 1000;
+
+/// Of these, what one address may hold without the API server's certificate: pods reach this port, and must not
+/// keep it from being reached.
+const CONNECTIONS_OF_STRANGERS: usize = 32;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a client may take over a request's head, and stay without one between two.
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Who is at the other end of the connection, by certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Caller {
+    pub name: String,
+    pub groups: Vec<String>,
+}
+
+/// Serves `router` for ever; each request carries an `Option<Caller>`.
+pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router) {
+    let room = Arc::new(Semaphore::new(CONNECTIONS));
+    let strangers = Shares::new(CONNECTIONS_OF_STRANGERS);
+    loop {
+        let Ok(permit) = room.clone().acquire_owned().await else { return };
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                // Out of descriptors, most likely: others must end first.
+                tracing::warn!(%error, "kubelet's server does not accept");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let Some(stranger) = strangers.take(peer.ip().to_canonical()) else { continue };
+        let (acceptor, router) = (acceptor.clone(), router.clone());
+        tokio::spawn(async move {
+            let _permit = permit;
+            // Keystrokes and the last words of a command must not wait for an acknowledgement.
+            let _ = stream.set_nodelay(true);
+            let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
+            let Ok(Ok(stream)) = handshake else {
+                tracing::debug!(%peer, "no TLS with this client");
+                return;
+            };
+            let caller = stream.get_ref().1.peer_certificates().and_then(|chain| caller(chain.first()?));
+            // Held for as long as nobody knows who it is.
+            let _stranger = caller.is_none().then_some(stranger);
+            let service = tower::ServiceExt::<Request>::map_request(
+                router,
+                move |mut request: http::Request<hyper::body::Incoming>| {
+                    request.extensions_mut().insert(caller.clone());
+                    request.map(Body::new)
+                },
+            );
+            let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+            builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT);
+            builder
+                .http2()
+                .timer(TokioTimer::new())
+                .max_header_list_size(64 * 1024)
+                .keep_alive_interval(HEADERS_TIMEOUT)
+                .keep_alive_timeout(HEADERS_TIMEOUT);
+            let served = builder
+                .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
+            if let Err(error) = served.await {
+                tracing::debug!(%peer, %error, "connection broke off");
+            }
+        });
+    }
+}
+
+/// Asks for a client certificate, and does without.
+pub fn tls(
+    identity: watch::Receiver<Option<Issued>>,
+    client_ca_pem: &str,
+) -> Result<rustls::ServerConfig, ServerError> {
+    base_net::tls::install_crypto_provider();
+    let mut roots = rustls::RootCertStore::empty();
+    for cert in certs_from_pem(client_ca_pem).map_err(|error| ServerError::ClientCa(Box::new(error)))? {
+        roots.add(cert).map_err(|error| ServerError::ClientCa(Box::new(error)))?;
+    }
+    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated().build();
+    let verifier = verifier.map_err(|error| ServerError::ClientCa(Box::new(error)))?;
+    let mut config = rustls::ServerConfig::builder()
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(Arc::new(Newest { identity }));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(config)
+}
+
+/// Serves with the certificate of the moment. A handshake before the first one fails, and is tried again.
+#[derive(Debug)]
+struct Newest {
+    identity: watch::Receiver<Option<Issued>>,
+}
+
+impl ResolvesServerCert for Newest {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let identity = self.identity.borrow().clone()?;
+        let certified = || -> Result<CertifiedKey, Box<dyn std::error::Error>> {
+            let key = key_from_pem(&identity.key_pem)?;
+            let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)?;
+            Ok(CertifiedKey::new(certs_from_pem(&identity.cert_pem)?, key))
+        };
+        match certified() {
+            Ok(certified) => Some(Arc::new(certified)),
+            Err(error) => {
+                tracing::warn!(%error, "the kubelet's serving certificate is not usable");
+                None
+            }
+        }
+    }
+}
+
+fn caller(certificate: &rustls::pki_types::CertificateDer<'_>) -> Option<Caller> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
+    let subject = parsed.subject();
+    let name = subject.iter_common_name().filter_map(text).next()?;
+    Some(Caller { name, groups: subject.iter_organization().filter_map(text).collect() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_caller_is_known_by_its_certificate() {
+        let ca = base_net::pki::Ca::generate("test").unwrap();
+        let profile = base_net::pki::Profile {
+            common_name: "kube-admin".into(),
+            organizations: vec!["admins".into(), "others".into()],
+            client: true,
+            lifetime: base_net::pki::YEAR,
+            ..Default::default()
+        };
+        let issued = ca.issue(&profile).unwrap();
+        let certificate = &certs_from_pem(&issued.cert_pem).unwrap()[0];
+        let expected = Caller { name: "kube-admin".into(), groups: vec!["admins".into(), "others".into()] };
+        assert_eq!(caller(certificate), Some(expected));
+    }
+}

@@ -1,0 +1,108 @@
+//! What a cgroup has used, from its files in version 1 and 2 (the kernel's admin guide, "Control Groups").
+
+use std::fs;
+
+use crate::resources::cgroups::Cgroups;
+
+/// Version 1 writes "no limit" as a number near the end of 63 bits.
+const UNLIMITED: u64 = 1 << 62;
+
+/// Counters and gauges of one cgroup, those below it included.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub cpu_ns: u64,
+    pub cfs_periods: u64,
+    pub cfs_throttled_periods: u64,
+    pub cfs_throttled_ns: u64,
+    pub memory_bytes: u64,
+    /// What is used, less the cache that the kernel would drop first.
+    pub working_set_bytes: u64,
+    pub rss_bytes: u64,
+    pub cache_bytes: u64,
+    pub memory_limit_bytes: Option<u64>,
+    pub page_faults: u64,
+    pub major_page_faults: u64,
+    /// Threads, each of which takes a process id.
+    pub tasks: u64,
+}
+
+/// `None`: there is no such cgroup.
+pub fn read(cgroups: &Cgroups, path: &str) -> Option<Usage> {
+    parse(cgroups.is_v2(), |name| fs::read_to_string(cgroups.control_file(path, name)?).ok())
+}
+
+/// Some process in that very cgroup.
+pub fn process(cgroups: &Cgroups, path: &str) -> Option<u32> {
+    let file = cgroups.control_file(path, "memory.stat")?.with_file_name("cgroup.procs");
+    fs::read_to_string(file).ok()?.lines().next()?.parse().ok()
+}
+
+/// The number after `name` in a file that has one name on each line.
+pub fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.split_whitespace().next()?.parse().ok())
+}
+
+fn parse(v2: bool, file: impl Fn(&str) -> Option<String>) -> Option<Usage> {
+    let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
+    let memory_bytes = number(if v2 { "memory.current" } else { "memory.usage_in_bytes" })?;
+    let (memory, cpu) = (file("memory.stat")?, file("cpu.stat").unwrap_or_default());
+    let memory = |old: &str, new: &str| field(&memory, if v2 { new } else { old }).unwrap_or(0);
+    let cpu = |name: &str| field(&cpu, name).unwrap_or(0);
+    let limit = number(if v2 { "memory.max" } else { "memory.limit_in_bytes" });
+    Some(Usage {
+        cpu_ns: if v2 { cpu("usage_usec") * 1000 } else { number("cpuacct.usage").unwrap_or(0) },
+        cfs_periods: cpu("nr_periods"),
+        cfs_throttled_periods: cpu("nr_throttled"),
+        cfs_throttled_ns: if v2 { cpu("throttled_usec") * 1000 } else { cpu("throttled_time") },
+        memory_bytes,
+        working_set_bytes: memory_bytes.saturating_sub(memory("total_inactive_file", "inactive_file")),
+        rss_bytes: memory("total_rss", "anon"),
+        cache_bytes: memory("total_cache", "file"),
+        memory_limit_bytes: limit.filter(|limit| *limit < UNLIMITED),
+        page_faults: memory("total_pgfault", "pgfault"),
+        major_page_faults: memory("total_pgmajfault", "pgmajfault"),
+        tasks: number("pids.current").unwrap_or(0),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_versions_say_the_same() {
+        let v1 = [
+            ("memory.usage_in_bytes", "900\n"),
+            ("memory.limit_in_bytes", "9223372036854771712\n"),
+            (
+                "memory.stat",
+                "rss 1\ntotal_rss_huge 2\ntotal_rss 500\ntotal_cache 400\ntotal_inactive_file 300\n",
+            ),
+            ("cpu.stat", "nr_periods 7\nthrottled_time 2000\n"),
+            ("cpuacct.usage", "5000\n"),
+        ];
+        let v2 = [
+            ("memory.current", "900\n"),
+            ("memory.max", "max\n"),
+            ("memory.stat", "anon 500\nfile_mapped 1\nfile 400\ninactive_file 300\n"),
+            ("cpu.stat", "usage_usec 5\nnr_periods 7\nthrottled_usec 2\n"),
+        ];
+        let usage = Usage {
+            cpu_ns: 5000,
+            cfs_periods: 7,
+            cfs_throttled_ns: 2000,
+            memory_bytes: 900,
+            working_set_bytes: 600,
+            rss_bytes: 500,
+            cache_bytes: 400,
+            ..Usage::default()
+        };
+        for (is_v2, files, expected) in
+            [(false, &v1[..], Some(usage)), (true, &v2, Some(usage)), (true, &[], None)]
+        {
+            let file = |name: &str| files.iter().find(|one| one.0 == name).map(|one| one.1.to_owned());
+            assert_eq!(parse(is_v2, file), expected);
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! `/metrics`, `/metrics/resource` and `/metrics/cadvisor`, in Prometheus' text format.
+//!
+//! Written by hand: metrics-server drops samples without a timestamp, which the client library cannot write.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+
+use super::node::Interface;
+use super::{Sample, Snapshot};
+use crate::pod::PodExt;
+use crate::pods::Pods;
+use crate::shared::Shared;
+
+/// Prometheus 3 refuses an answer that does not say what it is.
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+type Labels<'a> = [(&'a str, &'a str)];
+
+/// What metrics-server reads (KEP-727).
+pub fn resource(snapshot: &Snapshot) -> String {
+    let mut page = Page { time_ms: Some(snapshot.time.as_millisecond()), ..Page::default() };
+    let mut add = |of: &str, labels: &Labels<'_>, sample: &Sample| {
+        page.add(&format!("{of}_cpu_usage_seconds_total"), labels, seconds(sample.usage.cpu_ns));
+        page.add(&format!("{of}_memory_working_set_bytes"), labels, sample.usage.working_set_bytes);
+        if of == "container" {
+            page.add("container_start_time_seconds", labels, sample.started.as_duration().as_secs_f64());
+        }
+    };
+    add("node", &[], &snapshot.node);
+    for one in &snapshot.pods {
+        let (namespace, pod) = (("namespace", one.pod.namespace()), ("pod", one.pod.name()));
+        add("pod", &[namespace, pod], &one.sample);
+        for container in &one.containers {
+            add("container", &[("container", &container.name), namespace, pod], &container.sample);
+        }
+    }
+    page.add("resource_scrape_error", &[], 0);
+    page.text()
+}
+
+/// Of cAdvisor's series, those that the usual dashboards and alerts are made of.
+pub fn cadvisor(shared: &Shared, snapshot: &Snapshot) -> String {
+    let mut page = Page { time_ms: Some(snapshot.time.as_millisecond()), ..Page::default() };
+    page.add("machine_cpu_cores", &[], shared.config.capacity.cpu_millis as f64 / 1e3);
+    page.add("machine_memory_bytes", &[], shared.config.capacity.memory_bytes);
+    page.cgroup(&[], &snapshot.node);
+    for one in &snapshot.pods {
+        let (namespace, pod) = (("namespace", one.pod.namespace()), ("pod", one.pod.name()));
+        page.cgroup(&[namespace, pod], &one.sample);
+        for it in &one.containers {
+            page.cgroup(
+                &[("container", &it.name), ("image", &it.image), ("name", &it.id), namespace, pod],
+                &it.sample,
+            );
+        }
+        for Interface { name, received, transmitted } in one.interfaces(shared) {
+            let labels = [
+                ("id", one.sample.path.as_str()),
+                ("interface", &name),
+                ("name", &one.sandbox),
+                namespace,
+                pod,
+            ];
+            for (way, counters) in [("receive", received), ("transmit", transmitted)] {
+                for (what, count) in
+                    ["bytes", "packets", "errors", "packets_dropped"].into_iter().zip(counters)
+                {
+                    page.add(&format!("container_network_{way}_{what}_total"), &labels, count);
+                }
+            }
+        }
+    }
+    page.text()
+}
+
+/// The kubelet's own figures, and how full claims are.
+pub async fn kubelet(shared: &Shared, pods: &Pods) -> String {
+    let (mut page, snapshot) = (Page::default(), Snapshot::take(shared, pods));
+    let running: usize = snapshot.pods.iter().map(|pod| pod.containers.len()).sum();
+    page.add("kubelet_node_name", &[("node", &shared.config.node_name)], 1);
+    page.add("kubelet_desired_pods", &[], pods.all().len());
+    page.add("kubelet_running_pods", &[], snapshot.pods.len());
+    page.add("kubelet_running_containers", &[("container_state", "running")], running);
+    let (claims, mut told) = (snapshot.claims(shared).await, BTreeSet::new());
+    for (pod, claims) in snapshot.pods.iter().zip(&claims) {
+        let namespace = pod.pod.namespace();
+        for one in claims.iter().filter(|one| told.insert((namespace, &one.claim))) {
+            let (bytes, inodes) = (one.filesystem.bytes, one.filesystem.inodes);
+            let labels = [("namespace", namespace), ("persistentvolumeclaim", &one.claim)];
+            for (name, value) in [
+                ("available_bytes", bytes.available),
+                ("capacity_bytes", bytes.capacity),
+                ("used_bytes", bytes.used()),
+                ("inodes_free", inodes.available),
+                ("inodes", inodes.capacity),
+                ("inodes_used", inodes.used()),
+            ] {
+                page.add(&format!("kubelet_volume_stats_{name}"), &labels, value);
+            }
+        }
+    }
+    page.text()
+}
+
+#[derive(Default)]
+struct Page {
+    time_ms: Option<i64>,
+    /// The lines of each name, which must stand together.
+    families: BTreeMap<String, String>,
+}
+
+impl Page {
+    fn cgroup(&mut self, labels: &Labels<'_>, sample: &Sample) {
+        let (labels, usage) = ([labels, &[("id", &sample.path)]].concat(), sample.usage);
+        self.add(
+            "container_cpu_usage_seconds_total",
+            &[&labels[..], &[("cpu", "total")]].concat(),
+            seconds(usage.cpu_ns),
+        );
+        self.add("container_cpu_cfs_throttled_seconds_total", &labels, seconds(usage.cfs_throttled_ns));
+        self.add("container_start_time_seconds", &labels, sample.started.as_second());
+        for (name, value) in [
+            ("container_cpu_cfs_periods_total", usage.cfs_periods),
+            ("container_cpu_cfs_throttled_periods_total", usage.cfs_throttled_periods),
+            ("container_memory_usage_bytes", usage.memory_bytes),
+            ("container_memory_working_set_bytes", usage.working_set_bytes),
+            ("container_memory_rss", usage.rss_bytes),
+            ("container_memory_cache", usage.cache_bytes),
+            ("container_spec_memory_limit_bytes", usage.memory_limit_bytes.unwrap_or(0)),
+            ("container_threads", usage.tasks),
+        ] {
+            self.add(name, &labels, value);
+        }
+    }
+
+    fn add(&mut self, name: &str, labels: &Labels<'_>, value: impl Display) {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let family =
+            self.families.entry(name.to_owned()).or_insert_with(|| format!("# TYPE {name} {kind}\n"));
+        let labels: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value:?}")).collect();
+        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        let time = self.time_ms.map(|ms| format!(" {ms}")).unwrap_or_default();
+        *family += &format!("{name}{labels} {value}{time}\n");
+    }
+
+    fn text(self) -> String {
+        self.families.into_values().collect()
+    }
+}
+
+fn seconds(ns: u64) -> f64 {
+    ns as f64 / 1e9
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_of_one_name_stand_together_under_their_type() {
+        let mut page = Page { time_ms: Some(7), ..Page::default() };
+        page.add("a_total", &[("x", "1"), ("y", "\"")], 0.5);
+        page.add("b", &[], 2);
+        page.add("a_total", &[], 3);
+        let expected =
+            "# TYPE a_total counter\na_total{x=\"1\",y=\"\\\"\"} 0.5 7\na_total 3 7\n# TYPE b gauge\nb 2 7\n";
+        assert_eq!(page.text(), expected);
+    }
+}
