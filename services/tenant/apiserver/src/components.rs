@@ -1,13 +1,14 @@
 //! `componentstatuses`: deprecated for years, and still what `kubectl get cs` asks for.
 //!
-//! One component can be asked here, the cluster's store; it goes by the name that people know. Scheduler and
-//! controllers show in their Leases.
+//! The cluster's store goes by the name that people know. Scheduler and controllers run wherever the store has its
+//! leader, so they are healthy when it answers and they have taken their Leases.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object, Status};
 use serde_json::json;
+use store_mvcc::Key;
 use tenant_registry::{List, Resource};
 
 use crate::body::Response;
@@ -17,33 +18,45 @@ use crate::negotiate::Offer;
 use crate::pipeline::Call;
 use crate::request::ResourcePath;
 
-const STORE: &str = "etcd-0";
+/// Each with its Lease in kube-system.
+const COMPONENTS: [(&str, Option<&str>); 3] = [
+    ("scheduler", Some("kube-scheduler")),
+    ("controller-manager", Some("kube-controller-manager")),
+    ("etcd-0", None),
+];
 const PATIENCE: Duration = Duration::from_secs(2);
 
 pub async fn answer(call: &Call, at: &ResourcePath, resource: &Resource) -> Result<Response, Status> {
     let form = call.form(Offer::OBJECTS)?;
     call.warnings.add("v1 ComponentStatus is deprecated in v1.19+");
-    match call.info.verb.as_str() {
-        "get" if at.name != STORE => Err(Status::not_found(&resource.gvr, &at.name)),
-        "get" => encode::object(&form, 200, resource, &store(call).await?),
-        _ => {
-            let items = vec![store(call).await?];
-            let revision = call.plane.registry().group().space().revision().0;
-            lists::answer(&form, resource, List { revision, items, ..List::default() }).await
-        }
+    let group = call.plane.registry().group();
+    let store_error = match tokio::time::timeout(PATIENCE, group.read_index()).await {
+        Ok(answer) => answer.err().map(|cause| cause.to_string()),
+        Err(_) => Some(format!("no answer in {} s", PATIENCE.as_secs())),
+    };
+    let mut items = Vec::new();
+    for (name, lease) in COMPONENTS.into_iter().filter(|(name, _)| at.name.is_empty() || at.name == *name) {
+        let missing = lease
+            .filter(|lease| group.space().get(&Key::new("leases", format!("kube-system/{lease}"))).is_none());
+        let error = store_error.clone().or(missing.map(|lease| format!("nobody holds the Lease {lease}")));
+        items.push(status(name, error)?);
     }
+    if call.info.verb == "get" {
+        let found = items.first().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
+        return encode::object(&form, 200, resource, found);
+    }
+    lists::answer(&form, resource, List { revision: group.space().revision().0, items, ..List::default() })
+        .await
 }
 
-async fn store(call: &Call) -> Result<Arc<Object>, Status> {
-    let group = call.plane.registry().group();
-    let (healthy, field, text) = match tokio::time::timeout(PATIENCE, group.read_index()).await {
-        Ok(Ok(_)) => ("True", "message", "ok".to_owned()),
-        Ok(Err(cause)) => ("False", "error", cause.to_string()),
-        Err(_) => ("False", "error", format!("no answer in {} s", PATIENCE.as_secs())),
+fn status(name: &str, error: Option<String>) -> Result<Arc<Object>, Status> {
+    let (healthy, field, text) = match error {
+        None => ("True", "message", "ok".to_owned()),
+        Some(error) => ("False", "error", error),
     };
     let document = Document::from_value(json!({
         "apiVersion": "v1", "kind": "ComponentStatus",
-        "metadata": {"name": STORE},
+        "metadata": {"name": name},
         "conditions": [{"type": "Healthy", "status": healthy, field: text}],
     }))
     .unwrap_or_default();

@@ -23,6 +23,7 @@ use crate::body::{Response, empty};
 use crate::encode;
 use crate::negotiate::{Chosen, Discovery, Offer};
 use crate::pipeline::Call;
+use crate::resource_metrics;
 
 /// A document and what names its content.
 #[derive(Clone)]
@@ -86,7 +87,7 @@ impl Documents {
 
     /// All resources, built-in ones first.
     fn resources(&self) -> Vec<&ResourceInfo> {
-        kinds().resources().iter().chain(&self.custom).collect()
+        kinds().resources().iter().chain(&self.custom).chain(&*resource_metrics::RESOURCES).collect()
     }
 }
 

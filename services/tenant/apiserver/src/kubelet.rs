@@ -341,7 +341,8 @@ impl Kubelet {
         Ok(Kubelet { sender, authority })
     }
 
-    async fn send(&mut self, method: Method, target: &str) -> Result<http::Response<Body>, Status> {
+    /// Sends a request without a body.
+    pub async fn send(&mut self, method: Method, target: &str) -> Result<http::Response<Body>, Status> {
         let request = http::Request::builder()
             .method(method)
             .uri(target)

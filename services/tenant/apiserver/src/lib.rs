@@ -43,11 +43,13 @@ mod proxy;
 mod query;
 mod renewal;
 mod request;
+mod resource_metrics;
 mod resources;
 mod reviews;
 mod services;
 mod streams;
 mod tables;
+mod token_use;
 mod watch;
 mod wire;
 

@@ -2,10 +2,13 @@
 //! the bytes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
 use async_trait::async_trait;
 use futures::StreamExt;
+use http::Method;
+use http::header::{ACCEPT, CONTENT_TYPE};
 use store_mvcc::Term;
 use tenant_auth::{issue_token, review};
 use tenant_client::{
@@ -15,7 +18,15 @@ use tenant_client::{
 use tenant_registry::{Change, Context, GetOptions, Output, WatchItem};
 
 use crate::aggregate::{self, Remote};
+use crate::past::Admitted;
 use crate::plane::ControlPlane;
+use crate::query::encode;
+use crate::{body, pipeline};
+
+/// Of an answer that a loop reads as bytes, which may be a tenant's server's: the metrics of 10,000 pods.
+const RAW_BYTES: usize = 6 << 20;
+/// Until its last byte; the loop has a worker less meanwhile.
+const RAW_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One identity's access, for as long as it leads.
 pub struct LocalClient {
@@ -60,6 +71,26 @@ impl LocalClient {
     fn remote(&self, of: &Gvr) -> Option<Remote<'_>> {
         let to = aggregate::serving(&self.plane, &of.group, &of.version)?;
         Some(Remote { plane: &self.plane, user: &self.user, to })
+    }
+
+    /// A request along the path of those from outside. It carries no fence, so it is not for writes to the store.
+    async fn request(&self, method: Method, path: &str, json: String) -> Result<Arc<[u8]>, Status> {
+        let request = http::Request::builder()
+            .method(method)
+            .uri(path)
+            .header(ACCEPT, "application/json")
+            .header(CONTENT_TYPE, "application/json")
+            .extension(Admitted(self.user.clone()))
+            .body(body::full(json))
+            .map_err(|cause| Status::bad_request(cause.to_string()))?;
+        let exchange = Box::pin(async {
+            let response = pipeline::handle(self.plane.clone(), Arc::default(), request).await;
+            let code = response.status();
+            let bytes = body::read_within(response.into_body(), RAW_BYTES).await?;
+            if code.is_success() { Ok(Arc::from(&*bytes)) } else { Err(aggregate::refusal(code, &bytes)) }
+        });
+        let answer = tokio::time::timeout(RAW_TIMEOUT, exchange).await;
+        answer.unwrap_or_else(|_| Err(Status::timeout("context deadline exceeded")))
     }
 
     /// What a subresource answered, as the object it is about.
@@ -210,6 +241,15 @@ impl Api for LocalClient {
         let namespace = (!namespace.is_empty()).then_some(namespace.as_str());
         let place = Place { namespace, name: &name, subresource: subresource.unwrap_or_default() };
         self.authorize("update", of, place, &FieldSelector::default())?;
+        if let (Some("scale"), Some(namespace)) = (subresource, namespace)
+            && let Some(remote) = self.remote(of)
+        {
+            let (namespace, name) = (encode(namespace), encode(&name));
+            let path = format!("{}/namespaces/{namespace}/{}/{name}/scale", remote.to.path(), of.resource);
+            let sent = from_document(&object);
+            self.request(Method::PUT, &path, object.into_value().to_string()).await?;
+            return sent;
+        }
         let registry = self.plane.registry();
         match subresource {
             None => Ok(registry.update(&self.context(), of, namespace, &name, object).await?.object),
@@ -266,6 +306,10 @@ impl Api for LocalClient {
             return remote.delete(of, namespace, name, &options).await;
         }
         self.plane.registry().delete(&self.context(), of, namespace, name, &options).await.map(drop)
+    }
+
+    async fn get_raw(&self, path: &str) -> Result<Arc<[u8]>, Status> {
+        self.request(Method::GET, path, String::new()).await
     }
 
     async fn elsewhere(&self) -> Elsewhere {

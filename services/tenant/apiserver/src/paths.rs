@@ -10,7 +10,7 @@ use crate::aggregate::{self, Merged};
 use crate::body::{Response, full};
 use crate::negotiate::Offer;
 use crate::pipeline::Call;
-use crate::{VERSION, discovery, encode, health, openapi};
+use crate::{VERSION, discovery, encode, health, openapi, resource_metrics};
 
 /// Paths that `/` lists beside those of API groups.
 const LISTED: [&str; 14] = [
@@ -100,7 +100,7 @@ fn is_for_all_methods(path: &str) -> bool {
 pub fn is_below_api(call: &Call) -> bool {
     let mut parts = call.info.path.split('/').skip(1);
     match (parts.next(), parts.next()) {
-        (Some("api"), _) => true,
+        (Some("api"), _) | (Some("apis"), Some(resource_metrics::GROUP)) => true,
         (Some("apis"), Some(group)) => {
             let catalogue = call.plane.registry().catalogue();
             kinds().groups().iter().any(|(known, _)| *known == group)

@@ -23,6 +23,7 @@ use crate::home::Home;
 use crate::local::LocalClient;
 use crate::metrics::Metrics;
 use crate::mount::Mount;
+use crate::resource_metrics::Samples;
 use crate::services::Services;
 
 /// The Service `kubernetes`: pods dial it, so the certificate must name it.
@@ -87,6 +88,7 @@ pub struct ControlPlane {
     /// What is shown to aggregated API servers, made with the first request for one.
     pub(crate) front_proxy: OnceLock<Arc<base_net::pki::Issued>>,
     pub(crate) aggregated: Aggregated,
+    pub(crate) samples: Samples,
     /// Made with the first request that needs a kubelet.
     pub(crate) kubelet_tls: OnceLock<Arc<rustls::ClientConfig>>,
     tls: Arc<rustls::ServerConfig>,
@@ -141,10 +143,12 @@ impl ControlPlane {
             lane,
             front_proxy: OnceLock::new(),
             aggregated: Aggregated::default(),
+            samples: Samples::default(),
             kubelet_tls: OnceLock::new(),
             tls,
         });
         home.is(&plane);
+        crate::token_use::record(&plane);
         Ok(plane)
     }
 

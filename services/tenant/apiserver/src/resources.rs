@@ -18,7 +18,7 @@ use crate::options::{self, WriteOptions};
 use crate::pipeline::{Call, Inbound};
 use crate::request::ResourcePath;
 use crate::tables::Include;
-use crate::{components, connect, input, kubelet, proxy, reviews, watch};
+use crate::{components, connect, input, kubelet, proxy, resource_metrics, reviews, watch};
 
 /// What a URL's resource is in this cluster.
 pub fn lookup(registry: &Registry, at: &ResourcePath) -> Option<Resource> {
@@ -26,6 +26,9 @@ pub fn lookup(registry: &Registry, at: &ResourcePath) -> Option<Resource> {
 }
 
 pub async fn answer(call: &Call, at: &ResourcePath, inbound: Inbound) -> Result<Response, Status> {
+    if let Some(resource) = resource_metrics::find(at) {
+        return Box::pin(resource_metrics::answer(call, at, resource)).await;
+    }
     let resource = &call.plane.registry().find_served(&at.group, &at.version, &at.resource).await?;
     check_place(resource, at, &call.info.verb)?;
     check_name(at)?;

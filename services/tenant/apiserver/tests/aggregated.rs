@@ -202,8 +202,8 @@ async fn documents_are_one_with_the_clusters_own() {
     let names: Vec<&str> =
         groups.as_array().unwrap().iter().filter_map(|group| group["name"].as_str()).collect();
     assert_eq!(
-        (names[0], names[1], names[names.len() - 1]),
-        ("apiregistration.k8s.io", "apps", "wardle.example.com")
+        (names[0], names[1], &names[names.len() - 2..]),
+        ("apiregistration.k8s.io", "apps", &["wardle.example.com", "metrics.k8s.io"][..])
     );
     // One that has gone silent is left out, and costs the others nothing.
     drop(wardle);

@@ -8,7 +8,7 @@
 //! are meant for clients; what is left is to see which authority it was and whom they name.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use api_machinery::Status;
 use base_clock::SharedClock;
@@ -25,6 +25,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::authority::require;
 use crate::bootstrap_token;
+use crate::legacy_token::{self, LegacyTokenUse};
 use crate::person_token;
 use crate::pki::{ClusterPki, PkiEntryError};
 use crate::revocations::{Revocation, Revocations};
@@ -88,6 +89,7 @@ pub struct Authenticator {
     front_proxy_subject: Vec<u8>,
     remembered: Mutex<HashMap<[u8; 32], Remembered>>,
     revocations: Revocations,
+    legacy_token_use: OnceLock<Box<dyn Fn(LegacyTokenUse) + Send + Sync>>,
 }
 
 /// A token that was good, and what that rested on.
@@ -123,7 +125,13 @@ impl Authenticator {
             front_proxy_subject: certificate.subject().as_raw().to_vec(),
             remembered: Mutex::default(),
             revocations: Revocations::default(),
+            legacy_token_use: OnceLock::new(),
         })
+    }
+
+    /// Names, once, who records the use of legacy tokens. Requests wait while `record` runs.
+    pub fn on_legacy_token_use(&self, record: impl Fn(LegacyTokenUse) + Send + Sync + 'static) {
+        self.legacy_token_use.get_or_init(|| Box::new(record));
     }
 
     /// Refuses these from now on, and what was refused before no more.
@@ -175,7 +183,18 @@ impl Authenticator {
                 decided => return decided.map(|(user, _)| (user, own.to_vec())),
             }
         }
-        let claims = self.verified(token, now)?;
+        let claims = match self.verified(token, now) {
+            Err(TokenError::Foreign) if wanted.contains(&own[0]) => {
+                let record = |used| {
+                    if let Some(record) = self.legacy_token_use.get() {
+                        record(used);
+                    }
+                };
+                let user = legacy_token::authenticate(&self.keys, &self.space, token, now, record)?;
+                return Ok((user, own.to_vec()));
+            }
+            verified => verified?,
+        };
         let shared = claims.check(now, wanted)?;
         Ok((service_account(&claims), shared))
     }

@@ -16,6 +16,7 @@
 mod authenticate;
 mod authority;
 mod bootstrap_token;
+mod legacy_token;
 mod node;
 mod person_token;
 mod pki;
@@ -31,6 +32,7 @@ mod verifier;
 pub use authenticate::{Authenticator, Credentials, Identity, Refusal};
 pub use authority::{Authority, forbidden};
 pub use bootstrap_token::NODE_OF_TOKEN;
+pub use legacy_token::LegacyTokenUse;
 pub use node::NodeAuthorizer;
 pub use person_token::{LONGEST_PERSON_TOKEN_SECONDS, issue_person_token};
 pub use pki::{ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};

@@ -41,6 +41,11 @@ pub trait Api: Send + Sync + 'static {
         name: &str,
         options: DeleteOptions,
     ) -> Result<(), Status>;
+    /// The JSON that a GET of `path` (with its query, escaped) answers: for what is no stored object, as a scale,
+    /// metrics or one page of a list.
+    async fn get_raw(&self, _path: &str) -> Result<Arc<[u8]>, Status> {
+        Err(Status::method_not_allowed())
+    }
     /// What aggregated API servers have. Their resources are reached like any other; nothing where there are none.
     async fn elsewhere(&self) -> Elsewhere {
         Elsewhere::default()

@@ -215,7 +215,10 @@ impl Registry {
             lookup: self,
             space: self.group.space(),
         };
-        self.settle(&moment, target, &mut new, old);
+        // For managers and for admission, and once more below. A binding has neither, and comes by the thousand.
+        if part != Part::Subresource("binding") {
+            self.settle(&moment, target, &mut new, old);
+        }
         // What admission adds, nobody has asked for: it has no owner.
         if target.ownership == Ownership::Update {
             manage::written(self, ctx, resource, part.subresource(), &mut new, Some(old), now);
@@ -365,10 +368,14 @@ impl Registry {
                 }
             }
             Part::Status => {
-                let metadata = new.0.remove("metadata");
                 let status = new.0.remove("status");
-                new.0 = old.0.clone();
-                metadata.and_then(|metadata| new.0.insert("metadata".to_owned(), metadata));
+                // Nearly always the rest is as it was, and comparing is far cheaper than copying.
+                new.0.retain(|name, value| name == "metadata" || old.0.get(name) == Some(value));
+                for (name, value) in &old.0 {
+                    if name != "status" && !new.0.contains_key(name) {
+                        new.0.insert(name.clone(), value.clone());
+                    }
+                }
                 // Some kinds keep labels, or all of it, from whoever speaks of the status.
                 for path in manage::ignored(moment.resource, strategy, "status") {
                     if *path == "metadata" {

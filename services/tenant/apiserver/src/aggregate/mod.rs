@@ -31,7 +31,7 @@ use tenant_registry::object;
 pub use documents::Merged;
 pub use forward::answer;
 pub use heard::{LIST_BYTES, ask, openapi_hashes, openapi_parts, openapi_v2_alone};
-pub use remote::{Remote, served};
+pub use remote::{Remote, refusal, served};
 
 use crate::openapi::Joined;
 use crate::plane::ControlPlane;

@@ -298,7 +298,8 @@ fn object(of: &Gvr, value: Value) -> Result<Arc<Object>, Status> {
     Ok(Arc::new(object))
 }
 
-fn refusal(code: StatusCode, body: &[u8]) -> Status {
+/// What an answer that is no success says.
+pub fn refusal(code: StatusCode, body: &[u8]) -> Status {
     if let Ok(status) = serde_json::from_slice::<Status>(body)
         && status.code >= 400
     {

@@ -4,7 +4,7 @@
 //! Named as kubeadm names them, since `kubeadm join` and documentation refer to them. Those are made once, as
 //! kubeadm would, and the owner's from then on; what is ours, for our own parts, is kept as it is here.
 
-use super::{BindingRow, Keeper, READ, RoleRow, Table, bind, named, on, role};
+use super::{BindingRow, EVENTS, Keeper, READ, RoleRow, Table, bind, named, on, role};
 
 pub(super) const CLUSTER: Table =
     Table { namespace: "", roles: ROLES, bindings: BINDINGS, keeper: Keeper::Owner };
@@ -58,13 +58,40 @@ const BINDINGS: &[BindingRow] = &[
 
 const OUR_ROLES: &[RoleRow] = &[
     // `view` is about namespaces; who looks at a cluster also wants to know what it runs on.
-    role("roadstead:viewers", &[on(READ, "core", "nodes")]),
+    role("roadstead:viewers", &[on(READ, "core", "nodes"), on("get list", "metrics.k8s.io", "nodes pods")]),
+    role(
+        "roadstead:local-path-provisioner",
+        &[
+            on("create", "storage.k8s.io", "storageclasses"),
+            on("create delete update", "core", "persistentvolumes"),
+            on("update", "core", "persistentvolumeclaims persistentvolumeclaims/status"),
+            on("patch", "core", "nodes"),
+            EVENTS,
+        ],
+    ),
+    // Upstream has a role for this account only behind a feature gate.
+    role("roadstead:storage-version-migrator", &[on("list patch", "*", "*"), EVENTS]),
     // The agent proxies Services, answers DNS and routes between nodes itself, where a stock cluster runs a
     // kube-proxy with a token of its own on every node. As itself, a node reads no Node but its own.
     role("roadstead:node-agent", &[named("impersonate", "core", "users", "system:kube-proxy")]),
+    // It enforces NetworkPolicies too. Still no pods: their labels and addresses come as EndpointSlices.
+    role(
+        "roadstead:network-policy",
+        &[on("list watch", "networking.k8s.io", "networkpolicies"), on("list watch", "core", "namespaces")],
+    ),
 ];
 
 const OUR_BINDINGS: &[BindingRow] = &[
+    bind(
+        "roadstead:local-path-provisioner",
+        "ClusterRole/roadstead:local-path-provisioner",
+        "ServiceAccount:kube-system:local-path-provisioner",
+    ),
+    bind(
+        "roadstead:storage-version-migrator",
+        "ClusterRole/roadstead:storage-version-migrator",
+        "ServiceAccount:kube-system:storage-version-migrator-controller",
+    ),
     // The API server's own certificate for kubelets, for those that ask what it may do; kubeadm makes it a
     // cluster admin.
     bind(
@@ -73,6 +100,7 @@ const OUR_BINDINGS: &[BindingRow] = &[
         "User:kube-apiserver-kubelet-client",
     ),
     bind("roadstead:node-agent", "ClusterRole/roadstead:node-agent", "Group:system:nodes"),
+    bind("roadstead:network-policy", "ClusterRole/roadstead:network-policy", "User:system:kube-proxy"),
     // A stock cluster leaves kubelet serving certificates to people; ours approves a node's own names.
     bind(
         "roadstead:kubelet-serving-approver",
@@ -99,16 +127,21 @@ const SYSTEM_BINDINGS: &[BindingRow] = &[
     ),
 ];
 
-// A hosted scheduler has no file that people could edit. Not by name: loops in the process list with a selector,
-// which the authorizer doesn't take for one.
-const OUR_SYSTEM_ROLES: &[RoleRow] =
-    &[role("roadstead:scheduler-configuration", &[on(READ, "core", "configmaps")])];
+const OUR_SYSTEM_ROLES: &[RoleRow] = &[
+    role("roadstead:dns-configuration", &[named(READ, "core", "configmaps", "kube-dns")]),
+    // A hosted scheduler has no file that people could edit. Not by name: loops in the process list with a selector,
+    // which the authorizer doesn't take for one.
+    role("roadstead:scheduler-configuration", &[on(READ, "core", "configmaps")]),
+];
 
-const OUR_SYSTEM_BINDINGS: &[BindingRow] = &[bind(
-    "roadstead:scheduler-configuration",
-    "Role/roadstead:scheduler-configuration",
-    "User:system:kube-scheduler",
-)];
+const OUR_SYSTEM_BINDINGS: &[BindingRow] = &[
+    bind("roadstead:dns-configuration", "Role/roadstead:dns-configuration", "User:system:kube-proxy"),
+    bind(
+        "roadstead:scheduler-configuration",
+        "Role/roadstead:scheduler-configuration",
+        "User:system:kube-scheduler",
+    ),
+];
 
 const PUBLIC_ROLES: &[RoleRow] =
     &[role("kubeadm:bootstrap-signer-clusterinfo", &[named("get", "core", "configmaps", "cluster-info")])];

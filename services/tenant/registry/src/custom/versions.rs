@@ -58,6 +58,12 @@ impl CustomResource {
         self.spec.webhook.is_some()
     }
 
+    /// Whether `entry` is stored in another version than objects are now.
+    pub(crate) fn is_in_former_version(&self, entry: &Entry) -> bool {
+        object(entry)
+            .is_ok_and(|stored| self.version_of(&stored).is_none_or(|of| of.name != self.storage().name))
+    }
+
     fn version_of(&self, stored: &Object) -> Option<&Version> {
         let (group, version) = stored.header.api_version.rsplit_once('/')?;
         if group == self.spec.group { self.spec.version(version) } else { None }

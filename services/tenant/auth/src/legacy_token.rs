@@ -1,0 +1,103 @@
+//! Service-account tokens that live in a Secret of type `kubernetes.io/service-account-token` (KEP-2799).
+//!
+//! They have no expiry and no audience. One is valid while its Secret holds it and its account exists.
+//!
+//! Not here: putting them into Secrets and cleaning up (`tenant-controllers`), recording their use (the API server).
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use store_mvcc::Space;
+use tenant_client::UserInfo;
+
+use crate::stored;
+use crate::token::{TokenError, TokenIssuer, TokenKeys};
+
+pub(crate) const ISSUER: &str = "kubernetes/serviceaccount";
+const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
+
+/// The use of a legacy token on a day that its Secret does not record yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LegacyTokenUse {
+    /// Namespace of the Secret.
+    pub namespace: String,
+    /// Name of the Secret.
+    pub secret: String,
+    /// `2026-11-30`, in UTC.
+    pub day: String,
+}
+
+impl LegacyTokenUse {
+    /// The Secret's label that records it.
+    pub const LABEL: &str = "kubernetes.io/legacy-token-last-used";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Claims {
+    iss: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/namespace")]
+    namespace: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/secret.name")]
+    secret: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.name")]
+    account: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.uid")]
+    account_uid: String,
+    sub: String,
+}
+
+impl TokenIssuer {
+    /// A legacy token of the ServiceAccount `account`, valid once the Secret `secret` of its namespace holds it.
+    pub fn sign_legacy(&self, account: &api_machinery::Header, secret: &str) -> Result<String, TokenError> {
+        let namespace = account.namespace.as_deref().unwrap_or_default();
+        self.sign_claims(&Claims {
+            iss: ISSUER.to_owned(),
+            namespace: namespace.to_owned(),
+            secret: secret.to_owned(),
+            account: account.name.to_string(),
+            account_uid: account.uid.to_string(),
+            sub: format!("system:serviceaccount:{namespace}:{}", account.name),
+        })
+    }
+}
+
+/// Whose token it is. `used` hears also of one that the cleaner has invalidated, which keeps it from being deleted.
+pub(crate) fn authenticate(
+    keys: &TokenKeys,
+    space: &Space,
+    token: &str,
+    now: Timestamp,
+    used: impl FnOnce(LegacyTokenUse),
+) -> Result<UserInfo, TokenError> {
+    let invalidated = || TokenError::Invalid("Token has been invalidated".to_owned());
+    let claims: Claims = serde_json::from_slice(&keys.signed(token, ISSUER)?).map_err(|_| invalidated())?;
+    let Claims { namespace, secret, account, account_uid, .. } = claims;
+    let live = |collection, name| {
+        let found = stored::find(space, &stored::key(collection, &namespace, name));
+        found.filter(|found| found.deleting_since.is_none()).ok_or_else(invalidated)
+    };
+    let body: Value = stored::body(&live("secrets", &secret)?.entry).ok_or_else(invalidated)?;
+    let held = body["data"]["token"].as_str().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();
+    if verify_slices_are_equal(&held, token.as_bytes()).is_err() {
+        return Err(TokenError::Invalid("Token does not match server's copy".to_owned()));
+    }
+    if live("serviceaccounts", &account)?.uid != account_uid {
+        return Err(invalidated());
+    }
+    let labels = &body["metadata"]["labels"];
+    let day = now.strftime("%F").to_string();
+    // Never backwards: around midnight, replicas disagree about the day.
+    if labels[LegacyTokenUse::LABEL].as_str().is_none_or(|recorded| recorded < day.as_str()) {
+        used(LegacyTokenUse { namespace: namespace.clone(), secret: secret.clone(), day });
+    }
+    if labels[INVALID_SINCE].as_str().is_some_and(|since| !since.is_empty()) {
+        return Err(TokenError::Invalid(format!(
+            "the token in secret {namespace}/{secret} for service account {namespace}/{account} has been marked \
+             invalid; remove the '{INVALID_SINCE}' label from the secret to allow its use"
+        )));
+    }
+    Ok(UserInfo { uid: account_uid, ..UserInfo::service_account(&namespace, &account) })
+}
