@@ -50,6 +50,18 @@ pub enum Action {
     /// Many independent creates or deletes: slowly first (1, 2, 4, …), so that a quota or a broken webhook
     /// costs one refused request and not a thousand.
     Spread(Spread),
+    /// Independent actions, at the same time and as slowly at first as a [`Spread`]. An object that is gone is no
+    /// failure, and a conflict fails the round only after all were tried.
+    Each(Vec<Action>),
+    /// An action with an Event about its outcome; see [`Action::reported`].
+    Reported(Box<Reported>),
+    /// Ends the round with a conflict unless the API has the object with this uid, and is not deleting it.
+    Require {
+        of: Gvr,
+        namespace: Option<String>,
+        name: String,
+        uid: String,
+    },
     /// Best effort: an Event that cannot be written fails nobody.
     Event(Regarding, EventText),
     /// Ask the API whether the object with this uid still exists, and tell the reconciler.
@@ -66,6 +78,14 @@ pub enum Action {
         verb: &'static str,
         subresource: &'static str,
     },
+    /// Write every object of a resource as it is, which stores it in today's storage version.
+    Rewrite {
+        of: Gvr,
+    },
+    /// GET `path` and tell the reconciler the answer, be it an error.
+    Read {
+        path: String,
+    },
     /// Ask what aggregated API servers have, and tell the reconciler.
     Discover,
     /// Delete everything of one resource in one namespace, and tell the reconciler how much is left.
@@ -73,16 +93,32 @@ pub enum Action {
         of: Gvr,
         namespace: String,
     },
-    /// Ask how many objects of one resource a namespace has, and tell the reconciler.
+    /// Ask what the objects of one resource use of a ResourceQuota, and tell the reconciler.
     Count {
         of: Gvr,
-        namespace: String,
+        quota: Document,
     },
     /// Sign the certificate request of a CertificateSigningRequest; `object` is the request as last seen.
     Sign {
         object: Document,
         profile: &'static str,
     },
+}
+
+impl Action {
+    /// Says `done` if the action works, and `failed` followed by the API's message if it is refused.
+    pub fn reported(self, regarding: &Regarding, done: Option<EventText>, failed: EventText) -> Action {
+        Action::Reported(Box::new(Reported { action: self, regarding: regarding.clone(), done, failed }))
+    }
+}
+
+/// See [`Action::reported`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Reported {
+    pub action: Action,
+    pub regarding: Regarding,
+    pub done: Option<EventText>,
+    pub failed: EventText,
 }
 
 /// Somebody whom an [`Action::Review`] asks about.
@@ -135,6 +171,17 @@ impl Plan {
     }
     pub fn of(actions: Vec<Action>) -> Plan {
         Plan { actions, again_after: None }
+    }
+    /// Nothing now, and another look after `wait`.
+    pub fn after(wait: Duration) -> Plan {
+        Plan { actions: Vec::new(), again_after: Some(wait) }
+    }
+    /// Adds an [`Action::Each`], unless it would be empty.
+    pub fn each(&mut self, actions: impl IntoIterator<Item = Action>) {
+        let actions: Vec<Action> = actions.into_iter().collect();
+        if !actions.is_empty() {
+            self.push(Action::Each(actions));
+        }
     }
     pub fn push(&mut self, action: Action) {
         self.actions.push(action);

@@ -271,15 +271,16 @@ impl Hosted {
         }
     }
 
-    /// Kubeconfig without credentials, for `kube-public/cluster-info`.
+    /// Kubeconfig without credentials, for `kube-public/cluster-info`. By name, because kubeadm hands the
+    /// kubelet the server and drops `tls-server-name`, without which the gateway knows no cluster.
     fn cluster_info(&self) -> Option<String> {
         use base64::Engine;
         let assignment = self.assignment();
-        let server = assignment.gateway_addresses.first()?;
+        let port = assignment.gateway_addresses.first()?.port();
         let ca = base64::engine::general_purpose::STANDARD.encode(self.plane.pki().ca_pem());
         Some(format!(
-            "apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    server: https://{server}\n    \
-             tls-server-name: {}\n    certificate-authority-data: {ca}\n",
+            "apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    server: https://{}:{port}\n    \
+             certificate-authority-data: {ca}\n",
             assignment.server_name
         ))
     }
@@ -379,12 +380,14 @@ fn start_loops(
     let plane = hosted.plane.clone();
     let (aggregation, roles) = (plane.clone(), plane.clone());
     let api_for = move |component: &str| plane.client(tenant_controllers::identity(component), Some(term));
+    let pki = hosted.plane.pki().clone();
     let config = tenant_controllers::Config {
         cluster_info: hosted.cluster_info(),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
             server_name: hosted.assignment().server_name,
         })),
+        token_signer: Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok())),
         ..tenant_controllers::Config::new(holder, hosted.plane.pki().ca_pem())
     };
     let scheduler = tenant_scheduler::Config { holder: holder.to_owned() };

@@ -79,14 +79,20 @@ known! {
     SERVICES "" "v1" "services" "Service" true all;
     ENDPOINTS "" "v1" "endpoints" "Endpoints" true all;
     SLICES "discovery.k8s.io" "v1" "endpointslices" "EndpointSlice" true all;
-    SERVICE_ACCOUNTS "" "v1" "serviceaccounts" "ServiceAccount" true default_account;
+    SERVICE_ACCOUNTS "" "v1" "serviceaccounts" "ServiceAccount" true all;
     CONFIG_MAPS "" "v1" "configmaps" "ConfigMap" true published;
-    SECRETS "" "v1" "secrets" "Secret" true bootstrap_token;
+    SECRETS "" "v1" "secrets" "Secret" true token;
     REPLICATION_CONTROLLERS "" "v1" "replicationcontrollers" "ReplicationController" true all;
     QUOTAS "" "v1" "resourcequotas" "ResourceQuota" true all;
     CLAIMS "" "v1" "persistentvolumeclaims" "PersistentVolumeClaim" true all;
     VOLUMES "" "v1" "persistentvolumes" "PersistentVolume" false all;
     ATTRIBUTES_CLASSES "storage.k8s.io" "v1" "volumeattributesclasses" "VolumeAttributesClass" false all;
+    STORAGE_CLASSES "storage.k8s.io" "v1" "storageclasses" "StorageClass" false all;
+    CSI_DRIVERS "storage.k8s.io" "v1" "csidrivers" "CSIDriver" false all;
+    ATTACHMENTS "storage.k8s.io" "v1" "volumeattachments" "VolumeAttachment" false all;
+    AUTOSCALERS "autoscaling" "v2" "horizontalpodautoscalers" "HorizontalPodAutoscaler" true all;
+    SERVICE_CIDRS "networking.k8s.io" "v1" "servicecidrs" "ServiceCIDR" false all;
+    IP_ADDRESSES "networking.k8s.io" "v1" "ipaddresses" "IPAddress" false all;
     DEPLOYMENTS "apps" "v1" "deployments" "Deployment" true all;
     REPLICA_SETS "apps" "v1" "replicasets" "ReplicaSet" true all;
     STATEFUL_SETS "apps" "v1" "statefulsets" "StatefulSet" true all;
@@ -96,6 +102,7 @@ known! {
     CRON_JOBS "batch" "v1" "cronjobs" "CronJob" true all;
     LEASES "coordination.k8s.io" "v1" "leases" "Lease" true node_lease;
     SIGNING_REQUESTS "certificates.k8s.io" "v1" "certificatesigningrequests" "CertificateSigningRequest" false all;
+    NETWORK_POLICIES "networking.k8s.io" "v1" "networkpolicies" "NetworkPolicy" true all;
     BUDGETS "policy" "v1" "poddisruptionbudgets" "PodDisruptionBudget" true all;
     DEFINITIONS "apiextensions.k8s.io" "v1" "customresourcedefinitions" "CustomResourceDefinition" false all;
     VALIDATING_POLICIES "admissionregistration.k8s.io" "v1" "validatingadmissionpolicies" "ValidatingAdmissionPolicy" false all;
@@ -111,15 +118,14 @@ fn owned(object: &Object) -> bool {
     let header = &object.header;
     !header.owners.is_empty() || !header.finalizers.is_empty() || header.deleting_since.is_some()
 }
-fn default_account(object: &Object) -> bool {
-    &*object.header.name == "default" || owned(object)
-}
 fn published(object: &Object) -> bool {
     matches!(&*object.header.name, "kube-root-ca.crt" | "cluster-info") || owned(object)
 }
-fn bootstrap_token(object: &Object) -> bool {
+/// Secrets that hold a bootstrap token or a service account's.
+fn token(object: &Object) -> bool {
     let header = &object.header;
     (header.namespace.as_deref() == Some("kube-system") && header.name.starts_with("bootstrap-token-"))
+        || crate::tokens::account_of(object).is_some()
         || owned(object)
 }
 fn node_lease(object: &Object) -> bool {

@@ -1,13 +1,16 @@
-//! Small readings of Kubernetes JSON that several controllers share.
+//! Small readings of Kubernetes JSON, and small writes, that several controllers share.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_machinery::{Document, Gvk, LabelSelector, Object, Requirement};
-use api_reconcile::{Deletion, Regarding};
+use api_reconcile::{Action, Deletion, PatchKind, Regarding};
 use base_clock::{Timestamp, rfc3339};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
-use crate::catalog::{Resource, ResourceId};
+use crate::catalog::{Resource, ResourceId, res};
+use crate::controller::Key;
 use crate::world::World;
 
 /// `metav1.LabelSelector`. `None` in, nothing selected; an empty one selects everything. `None` out for an
@@ -84,6 +87,83 @@ pub(crate) fn deletion(world: &World, of: ResourceId, object: &Object) -> Deleti
     }
 }
 
+/// The object at `key`, and its [`document`].
+pub(crate) fn open<'a>(world: &'a World, key: &Key) -> Option<(&'a Arc<Object>, Document)> {
+    let object = world.at(key)?;
+    Some((object, document(world.catalog().get(key.of), object)?))
+}
+
+/// A create, in the namespace that the object names.
+pub(crate) fn create(world: &World, of: ResourceId, mut object: Document) -> Action {
+    let resource = world.catalog().get(of);
+    object.set("apiVersion", resource.gvk.api_version());
+    object.set("kind", resource.gvk.kind.to_string());
+    let namespace = resource.namespaced.then(|| object.namespace().to_owned());
+    Action::Create { of: resource.gvr.clone(), namespace, object }
+}
+
+/// An update of the status, unless the document has it already.
+pub(crate) fn write_status(world: &World, of: ResourceId, document: &Document, status: Value) -> Option<Action> {
+    (*document.status().unwrap_or(&json!({})) != status).then(|| {
+        let mut object = document.clone();
+        object.set("status", status);
+        Action::Update { of: world.catalog().get(of).gvr.clone(), subresource: Some("status"), object }
+    })
+}
+
+/// A merge patch of this very version of the object.
+pub(crate) fn patch(world: &World, of: ResourceId, object: &Object, subresource: Option<&'static str>, mut patch: Value) -> Action {
+    patch["metadata"]["resourceVersion"] = json!(object.header.revision.to_string());
+    Action::Patch {
+        of: world.catalog().get(of).gvr.clone(),
+        subresource,
+        namespace: object.header.namespace.as_deref().map(str::to_owned),
+        name: object.header.name.to_string(),
+        kind: PatchKind::Merge,
+        patch,
+    }
+}
+
+/// A [`patch`] of metadata, in which an empty list removes its field.
+pub(crate) fn patch_metadata(world: &World, of: ResourceId, object: &Object, mut metadata: Value) -> Action {
+    for value in metadata.as_object_mut().into_iter().flat_map(Map::values_mut) {
+        if value.as_array().is_some_and(Vec::is_empty) {
+            *value = Value::Null;
+        }
+    }
+    patch(world, of, object, None, json!({"metadata": metadata}))
+}
+
+/// Merges into the status of this very version of a pod, conditions by their type.
+pub(crate) fn patch_pod_status(world: &World, pod: &Object, status: Value) -> Action {
+    let mut action = patch(world, res::PODS, pod, Some("status"), json!({"status": status}));
+    if let Action::Patch { kind, .. } = &mut action {
+        *kind = PatchKind::Strategic;
+    }
+    action
+}
+
+/// Lets a round go on only if the API still has the object.
+pub(crate) fn require(world: &World, of: ResourceId, object: &Object) -> Action {
+    let Deletion { of, namespace, name, uid, .. } = deletion(world, of, object);
+    Action::Require { of, namespace, name, uid }
+}
+
+/// Counts that are zero are left out unless upstream always sends them.
+pub(crate) fn set_count(status: &mut Value, field: &str, count: i64, always: bool) {
+    set_unless_empty(status, field, (count != 0 || always).then_some(count));
+}
+
+/// Sets a field, or removes it for null and for an empty text, list or map.
+pub(crate) fn set_unless_empty(object: &mut Value, field: &str, value: impl Into<Value>) {
+    let (Some(map), value) = (object.as_object_mut(), value.into()) else { return };
+    if [Value::Null, json!(""), json!([]), json!({})].contains(&value) {
+        map.remove(field);
+    } else {
+        map.insert(field.to_owned(), value);
+    }
+}
+
 /// A condition of `status.conditions` by type.
 pub(crate) fn condition<'a>(conditions: &'a [Value], kind: &str) -> Option<&'a Value> {
     conditions.iter().find(|condition| condition["type"] == kind)
@@ -127,6 +207,12 @@ pub(crate) fn set_condition(
     true
 }
 
+/// `text` as one segment of a path, or as a value of a query.
+pub(crate) fn escape(text: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    utf8_percent_encode(text, ESCAPED).to_string()
+}
+
 pub(crate) fn time(value: Option<&Value>) -> Option<Timestamp> {
     value?.as_str()?.parse().ok()
 }
@@ -138,7 +224,7 @@ pub(crate) fn int_or_percent(value: Option<&Value>, total: i64, round_up: bool) 
         Value::String(text) => {
             let percent: i64 = text.strip_suffix('%')?.parse().ok()?;
             let hundredths = percent.checked_mul(total)?;
-            Some(if round_up { (hundredths + 99).div_euclid(100) } else { hundredths.div_euclid(100) })
+            Some(if round_up { hundredths.saturating_add(99).div_euclid(100) } else { hundredths.div_euclid(100) })
         }
         _ => None,
     }

@@ -15,17 +15,26 @@ mod agenda;
 mod catalog;
 mod controller;
 mod convert;
+mod draft;
+mod references;
+#[cfg(test)]
+mod properties;
 mod runner;
+#[cfg(test)]
+mod scene;
 mod source;
 mod supervisor;
 mod world;
 
+mod addresses;
+mod autoscaling;
 mod bootstrap;
 mod certificates;
 mod cluster;
 mod endpoints;
 mod nodes;
 mod policies;
+mod tokens;
 mod volumes;
 mod workloads;
 
@@ -34,6 +43,7 @@ pub use catalog::{Catalog, Resource, ResourceId};
 pub use controller::{Change, ChangeKind, Controller, Key, News, Now};
 pub use runner::{SignError, SignProfile, Signer};
 pub use supervisor::{Config, Controllers, identity};
+pub use tokens::secrets::TokenSigner;
 pub use world::World;
 
 /// Every controller of a cluster.
@@ -42,17 +52,18 @@ fn all_controllers(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(workloads::deployment::Deployments::default()),
         Box::new(workloads::replicas::ReplicaSets::new()),
         Box::new(workloads::replicas::ReplicaSets::old()),
-        Box::new(workloads::daemon::DaemonSets),
+        Box::new(workloads::daemon::DaemonSets::default()),
         Box::new(workloads::stateful::StatefulSets),
         Box::new(workloads::job::Jobs::default()),
         Box::new(workloads::cron::CronJobs),
         Box::new(workloads::ttl::FinishedJobs),
-        Box::new(policies::budgets::Budgets),
+        Box::new(policies::budgets::Budgets::default()),
         Box::new(policies::quotas::Quotas::default()),
         Box::new(policies::roles::AggregatedRoles),
         Box::new(policies::types::PolicyTypes),
         Box::new(endpoints::slices::Slices::default()),
         Box::new(endpoints::legacy::LegacyEndpoints::default()),
+        Box::new(endpoints::peers::PolicyPeers::default()),
         Box::new(endpoints::mirror::Mirror),
         Box::new(cluster::namespaces::Namespaces::default()),
         Box::new(cluster::accounts::DefaultAccounts),
@@ -60,10 +71,22 @@ fn all_controllers(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(cluster::endpoint::ApiService::new(config.api_service, config.api_end)),
         Box::new(cluster::definitions::Names::default()),
         Box::new(cluster::definitions::Cleanup::default()),
+        Box::new(cluster::migration::StorageMigration::default()),
         Box::new(cluster::garbage::GarbageCollector::default()),
         Box::new(nodes::lifecycle::NodeLifecycle::default()),
+        Box::new(nodes::eviction::TaintEviction::default()),
         Box::new(nodes::ranges::PodRanges::new(config.pod_cidr, config.node_block_bits)),
         Box::new(nodes::pod_gc::PodCollector::default()),
+        Box::new(autoscaling::Autoscalers::default()),
+        Box::new(addresses::cidrs::ServiceCidrs::default()),
+        Box::new(addresses::repair::AddressRepair::default()),
+        Box::new(tokens::secrets::TokenSecrets::new(config.token_signer.clone(), &config.root_ca_pem)),
+        Box::new(tokens::cleaner::LegacyTokenCleaner::default()),
+        Box::new(volumes::binder::Binder::default()),
+        Box::new(volumes::local_path::LocalPath::default()),
+        Box::new(volumes::attach::AttachDetach::default()),
+        Box::new(volumes::ephemeral::EphemeralVolumes::default()),
+        Box::new(volumes::expansion::Expansion),
         Box::new(volumes::protection::Protection::of_claims()),
         Box::new(volumes::protection::Protection::of_volumes()),
         Box::new(volumes::protection::Protection::of_attributes_classes()),

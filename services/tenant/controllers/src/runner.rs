@@ -3,15 +3,16 @@
 //! Thin on purpose: it decides nothing but the order of requests and when to stop. What it did comes back
 //! as a value for the supervisor to take in.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Document, Gvr, Object, Reason, Status};
-use api_reconcile::{Action, Deletion, EventText, PatchKind, Regarding, Spread, Subject};
+use api_machinery::{Document, Gvr, Object, Quantity, Reason, Status};
+use api_reconcile::{Action, Deletion, EventText, PatchKind, Regarding, Reported, Spread, Subject};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use serde_json::json;
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, Patch, Propagation, SharedApi};
 
@@ -46,9 +47,11 @@ pub enum SignError {
 
 /// Creates or deletes in flight at a time for one key: enough to hide a write's latency, few enough to leave
 /// the tenant's request seats to others.
-const SPREAD_MOST: usize = 32;
-/// Deletes in flight when a namespace is emptied.
-const PURGE_MOST: usize = 16;
+const SPREAD_MOST: usize = 64;
+/// Deletes in flight when a namespace is emptied: as many share one sync of the log.
+const PURGE_MOST: usize = 128;
+/// Bytes of objects that are counted against a quota before other clusters get their turn.
+const COUNT_BYTES: usize = 256 << 10;
 
 pub(crate) struct Job {
     pub controller: usize,
@@ -118,6 +121,10 @@ impl Hands {
                 let options = CreateOptions { namespace, subresource: Some((name, subresource)) };
                 self.api.create(&of, object, options).await?;
             }
+            // Answered with a Scale, which the world must not take for the object.
+            Action::Update { of, subresource: Some("scale"), object } => {
+                self.api.update(&of, Some("scale"), object).await?;
+            }
             Action::Update { of, subresource, object } => {
                 let object = self.api.update(&of, subresource, object).await?;
                 self.wrote(&of, object);
@@ -136,6 +143,27 @@ impl Hands {
                 self.deleted(deletion);
             }
             Action::Spread(spread) => self.spread(spread).await?,
+            Action::Each(actions) => self.each(actions).await?,
+            Action::Reported(reported) => {
+                let Reported { action, regarding, done, mut failed } = *reported;
+                let outcome = self.apart(action).await;
+                let result = self.merge(outcome);
+                match &result {
+                    Ok(()) => self.done.events.extend(done.map(|text| (regarding, text))),
+                    Err(status) if is_refusal(status) => {
+                        failed.message.push_str(&status.message);
+                        self.done.events.push((regarding, failed));
+                    }
+                    Err(_) => {}
+                }
+                result?;
+            }
+            Action::Require { of, namespace, name, uid } => {
+                let found = self.api.get(&of, namespace.as_deref(), &name).await?;
+                if found.header.uid.to_string() != uid || found.header.deleting_since.is_some() {
+                    return Err(Status::stale(&of, &name));
+                }
+            }
             Action::Event(regarding, text) => self.done.events.push((regarding, text)),
             Action::Verify { of, namespace, name, uid } => {
                 let found = match self.api.get(&of, namespace.as_deref(), &name).await {
@@ -154,6 +182,19 @@ impl Hands {
                 let allowed = self.review(user, &of, verb, subresource).await?;
                 self.done.news.push(News::Reviewed { subresource, allowed });
             }
+            Action::Read { path } => {
+                let answer = self.api.get_raw(&path).await.map_err(Box::new);
+                self.done.news.push(News::Read { path, answer });
+            }
+            Action::Rewrite { of } => {
+                for object in self.api.list(&of, ListOptions::default()).await?.items {
+                    let (namespace, name) = (object.header.namespace.as_deref(), &object.header.name);
+                    match self.api.patch(&of, None, namespace, name, Patch::Merge(json!({}))).await {
+                        Err(status) if !status.is_not_found() => return Err(status),
+                        _ => tokio::task::yield_now().await,
+                    }
+                }
+            }
             Action::Discover => {
                 let elsewhere = self.api.elsewhere().await;
                 self.done.news.push(News::Discovered(elsewhere));
@@ -162,15 +203,51 @@ impl Hands {
                 let news = self.purge(&of, &namespace).await;
                 self.done.news.push(news);
             }
-            Action::Count { of, namespace } => {
-                let options = ListOptions { namespace: Some(namespace), ..ListOptions::default() };
-                let count = self.api.list(&of, options).await?.items.len();
-                let count = i64::try_from(count).unwrap_or(i64::MAX);
-                self.done.news.push(News::Counted { resource: of.group_resource(), count });
+            Action::Count { of, quota } => {
+                let news = count(&self.api, &of, &quota).await?;
+                self.done.news.push(news);
             }
             Action::Sign { object, profile } => self.sign(object, profile).await?,
         }
         Ok(())
+    }
+
+    async fn each(&mut self, actions: Vec<Action>) -> Result<(), Status> {
+        let (mut actions, mut size) = (actions.into_iter().peekable(), 1);
+        let (mut conflict, mut failure) = (None, None);
+        while actions.peek().is_some() && failure.is_none() {
+            let batch: Vec<_> = actions.by_ref().take(size).map(|action| self.apart(action)).collect();
+            for outcome in join_all(batch).await {
+                match self.merge(outcome) {
+                    Err(status) if status.is_conflict() => conflict = Some(status),
+                    Err(status) if !status.is_not_found() => failure = Some(status),
+                    _ => {}
+                }
+            }
+            size = (size * 2).min(SPREAD_MOST);
+        }
+        failure.or(conflict).map_or(Ok(()), Err)
+    }
+
+    /// One action as a job of its own, whose outcome is for [`Hands::merge`].
+    fn apart(&self, action: Action) -> BoxFuture<'static, Done> {
+        let job = Job {
+            controller: self.done.controller,
+            key: self.done.key.clone(),
+            actions: vec![action],
+            again_after: None,
+            api: self.api.clone(),
+            catalog: self.catalog.clone(),
+            signer: self.signer.clone(),
+        };
+        Box::pin(job.run())
+    }
+    fn merge(&mut self, other: Done) -> Result<(), Status> {
+        self.done.wrote.extend(other.wrote);
+        self.done.deleted.extend(other.deleted);
+        self.done.events.extend(other.events);
+        self.done.news.extend(other.news);
+        other.result
     }
 
     /// A SubjectAccessReview, so that RBAC and whatever else authorizes has its say.
@@ -214,7 +291,7 @@ impl Hands {
             }
         };
         let (mut wrote, mut gone) = (Vec::new(), Vec::new());
-        let mut failure = None;
+        let (mut failure, mut in_doubt) = (None, None);
         let mut creates = creates.into_iter().peekable();
         let mut size = 1;
         while creates.peek().is_some() && failure.is_none() {
@@ -228,11 +305,13 @@ impl Hands {
                         say(false, created, &object.header.name);
                         wrote.push((of, object));
                     }
-                    Err(status) if status.is_already_exists() => {}
                     Err(status) => {
                         // Nothing can be made in a namespace that is going away, and everybody knows.
                         if !is_namespace_terminating(&status) {
                             say(true, create_failed, &status.message);
+                        }
+                        if matches!(status.code, 503 | 504) {
+                            in_doubt = Some(of);
                         }
                         failure = Some(status);
                     }
@@ -240,6 +319,11 @@ impl Hands {
             }
             size = (size * 2).min(SPREAD_MOST);
         }
+        if let Some(of) = in_doubt {
+            outwait(&self.api, &of, &self.done.key.namespace).await;
+        }
+        // Whatever became of the creates: it may be these that make room for them.
+        let refused = failure.take();
         let mut deletes = deletes.into_iter().peekable();
         size = 1;
         while deletes.peek().is_some() && failure.is_none() {
@@ -267,7 +351,7 @@ impl Hands {
         for deletion in gone {
             self.deleted(deletion);
         }
-        failure.map_or(Ok(()), Err)
+        refused.or(failure).map_or(Ok(()), Err)
     }
 
     async fn purge(&mut self, of: &Gvr, namespace: &str) -> News {
@@ -288,13 +372,10 @@ impl Hands {
         if found.is_empty() {
             return News::Purged { resource, left: 0, finalizers: Vec::new(), error: None };
         }
-        let mut deletes = Vec::new();
-        for object in &found {
-            if object.header.deleting_since.is_none() {
-                deletes.push(purge_one(self.api.clone(), of.clone(), object.clone()));
-            }
-        }
-        let mut answers = futures::stream::iter(deletes).buffer_unordered(PURGE_MOST);
+        let living: Vec<_> = found.iter().filter(|one| one.header.deleting_since.is_none()).cloned().collect();
+        let (api, gvr) = (self.api.clone(), of.clone());
+        let deletes = living.into_iter().map(move |object| purge_one(api.clone(), gvr.clone(), object));
+        let mut answers = futures::stream::iter(deletes).buffer_unordered(PURGE_MOST).boxed();
         while let Some(answer) = answers.next().await {
             match answer {
                 Err(status) if !status.is_not_found() && !status.is_conflict() => {
@@ -350,6 +431,37 @@ impl Hands {
     }
 }
 
+/// A create that got no answer may still be applied, and its name is not known. So the round goes on until the store
+/// has a quorum again and the watch has had time to tell.
+async fn outwait(api: &SharedApi, of: &Gvr, namespace: &str) {
+    let options = ListOptions { namespace: Some(namespace.to_owned()), ..ListOptions::default() };
+    loop {
+        let is_away = api.list(of, options.clone()).await.is_err_and(|status| matches!(status.code, 503 | 504));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if !is_away {
+            return;
+        }
+    }
+}
+
+async fn count(api: &SharedApi, of: &Gvr, quota: &Document) -> Result<News, Status> {
+    let options = ListOptions { namespace: Some(quota.namespace().to_owned()), ..ListOptions::default() };
+    let (objects, spec) = (api.list(of, options).await?.items, quota.spec().cloned().unwrap_or_default());
+    let (mut used, mut bytes) = (BTreeMap::<String, Quantity>::new(), 0);
+    for object in &objects {
+        let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
+        for (name, amount) in tenant_admission::quota_usage(&spec, of, &document) {
+            used.entry(name).and_modify(|sum| *sum = sum.plus(amount)).or_insert(amount);
+        }
+        bytes += object.body().len();
+        if bytes > COUNT_BYTES {
+            bytes = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok(News::Counted { used, objects: objects.len() })
+}
+
 async fn create_one(
     api: SharedApi,
     of: Gvr,
@@ -388,6 +500,11 @@ async fn delete(api: SharedApi, deletion: Deletion) -> Result<Deletion, Status> 
         Err(status) if status.is_conflict() && deletion.resource_version.is_none() => Ok(deletion),
         Err(status) => Err(status),
     }
+}
+
+/// Worth telling the user. Stale reads are our own affair; a namespace that goes away is everybody's.
+pub(crate) fn is_refusal(status: &Status) -> bool {
+    !status.is_conflict() && !status.is_not_found() && !is_namespace_terminating(status)
 }
 
 pub(crate) fn is_namespace_terminating(status: &Status) -> bool {

@@ -41,6 +41,8 @@ pub struct Config {
     pub cluster_info: Option<String>,
     /// Without one, certificate requests are approved but not signed.
     pub signer: Option<Arc<dyn Signer>>,
+    /// Without one, Secrets of service accounts get no token.
+    pub token_signer: Option<crate::TokenSigner>,
     /// Pods' addresses, given out in blocks of `node_block_bits`.
     pub pod_cidr: (std::net::Ipv4Addr, u8),
     pub node_block_bits: u8,
@@ -61,6 +63,7 @@ impl Config {
             root_ca_pem: root_ca_pem.into(),
             cluster_info: None,
             signer: None,
+            token_signer: None,
             pod_cidr: (std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
             node_block_bits: 24,
             api_service: std::net::Ipv4Addr::new(10, 96, 0, 1),
@@ -102,6 +105,17 @@ const ELSEWHERE_OBJECTS: usize = 20_000;
 /// Aggregated servers have other resources after an upgrade of theirs, which no watch tells.
 const DISCOVER_AGAIN: Duration = Duration::from_secs(60);
 
+/// What one controller may plan, or all may take in, before others have their turn.
+const SLICE: Duration = Duration::from_millis(4);
+/// A key whose plan took longer than this rests for `REST_FACTOR` times as long. So a workload of thousands of pods
+/// is planned once for hundreds of their changes, and a small one without any delay.
+const LONG_PLAN: Duration = Duration::from_micros(500);
+const REST_FACTOR: u32 = 10;
+/// A plan also seems long when the process was stopped in it.
+const LONGEST_REST: Duration = Duration::from_millis(500);
+/// Tenants choose deadlines, up to the greatest number there is.
+const LONGEST_WAIT: Duration = Duration::from_secs(366 * 24 * 3600);
+
 pub struct Controllers;
 
 impl Controllers {
@@ -136,6 +150,8 @@ struct Desk {
     controller: Box<dyn Controller>,
     queue: Queue<Key>,
     api: Option<SharedApi>,
+    /// Keys whose last plan took long, and until when they are not planned again.
+    resting: HashMap<Key, Duration>,
 }
 
 struct Supervisor {
@@ -146,6 +162,8 @@ struct Supervisor {
     lists: Arc<Semaphore>,
     /// The same for those of aggregated servers: one that hangs must not hold up the cluster's own.
     lists_elsewhere: Arc<Semaphore>,
+    /// And for custom resources, whose conversion may hang.
+    lists_custom: Arc<Semaphore>,
     /// Resources that aggregated servers have.
     elsewhere: BTreeSet<ResourceId>,
     /// Resources that are watched while they are served, and how their source is told to end.
@@ -188,7 +206,7 @@ impl Supervisor {
         }
         let desks = controllers
             .into_iter()
-            .map(|controller| Desk { controller, queue: Queue::new(Backoff::CONTROLLER), api: None })
+            .map(|controller| Desk { controller, queue: Queue::new(Backoff::CONTROLLER), api: None, resting: HashMap::new() })
             .collect();
         Supervisor {
             agenda: config.agenda,
@@ -196,6 +214,7 @@ impl Supervisor {
             concerned,
             lists: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
             lists_elsewhere: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
+            lists_custom: Arc::new(Semaphore::new(LISTS_AT_ONCE)),
             elsewhere: BTreeSet::new(),
             passing: HashMap::new(),
             fresh: Vec::new(),
@@ -224,15 +243,22 @@ impl Supervisor {
                 sources.push(Source::new(watcher.clone(), self.catalog.clone(), id, lists, None));
             }
         }
+        let mut yielded = self.clock.monotonic();
         loop {
+            self.drain(&mut sources);
             sources.extend(self.fresh.drain(..));
             let is_long =
                 self.desks.iter().any(|desk| desk.controller.takes_long() && desk.queue.has_ready());
             let wake_at = if is_long { aside(|| self.dispatch()).await } else { self.dispatch() };
             let now = self.clock.monotonic();
+            if now.saturating_sub(yielded) > SLICE {
+                tokio::task::yield_now().await;
+                yielded = self.clock.monotonic();
+            }
             let wake_at = [wake_at, self.discover(now)].into_iter().flatten().min();
             let sleep = async {
                 match wake_at {
+                    Some(at) if at <= now => {}
                     Some(at) => tokio::time::sleep(at.saturating_sub(now)).await,
                     None => std::future::pending().await,
                 }
@@ -247,10 +273,7 @@ impl Supervisor {
                     self.learn(found);
                 }
                 () = wait_for(&mut self.lease_write), if self.lease_write.is_some() => self.lease_write = None,
-                Some((id, signal)) = sources.next() => {
-                    self.take_in(id, signal);
-                    self.drain(&mut sources);
-                }
+                Some((id, signal)) = sources.next() => self.take_in(id, signal),
                 () = sleep => {}
                 // Last: all that has happened is taken in before.
                 () = self.agenda.asked.notified() => {
@@ -299,7 +322,11 @@ impl Supervisor {
 
     /// Takes in what else is there already, so that a burst is planned once.
     fn drain(&mut self, sources: &mut Sources) {
+        let until = self.clock.monotonic() + SLICE;
         for _ in 0..SIGNALS_AT_ONCE {
+            if self.clock.monotonic() > until {
+                break;
+            }
             match sources.next().now_or_never() {
                 Some(Some((id, signal))) => self.take_in(id, signal),
                 _ => break,
@@ -407,7 +434,8 @@ impl Supervisor {
         let api = self.api(WATCHER);
         let lists = match origin {
             Origin::Elsewhere => self.lists_elsewhere.clone(),
-            Origin::BuiltIn | Origin::Definition => self.lists.clone(),
+            Origin::Definition => self.lists_custom.clone(),
+            Origin::BuiltIn => self.lists.clone(),
         };
         if origin == Origin::Elsewhere {
             self.elsewhere.insert(id);
@@ -462,17 +490,33 @@ impl Supervisor {
             if !synced {
                 continue;
             }
-            loop {
+            self.desks[at].resting.retain(|_, until| *until > now.mono);
+            let mut spent = Duration::ZERO;
+            while spent < SLICE {
                 let desk = &mut self.desks[at];
                 if desk.queue.working() >= desk.controller.workers() {
                     break;
                 }
                 let Some(key) = desk.queue.pop(now.mono) else { break };
+                if let Some(until) = desk.resting.get(&key) {
+                    desk.queue.add_at(key.clone(), *until);
+                    desk.queue.done(&key);
+                    continue;
+                }
+                let started = self.clock.monotonic();
                 let plan = desk.controller.plan(&self.world, &key, now);
+                let took = self.clock.monotonic().saturating_sub(started);
+                spent += took;
+                if took > LONG_PLAN {
+                    desk.resting.insert(key.clone(), started + took + (took * REST_FACTOR).min(LONGEST_REST));
+                }
                 if plan.is_nothing() {
-                    desk.queue.forget(&key);
                     if let Some(wait) = plan.again_after {
-                        desk.queue.add_at(key.clone(), now.mono + wait);
+                        desk.queue.add_at(key.clone(), now.mono + wait.min(LONGEST_WAIT));
+                    }
+                    // A short pause between two tries is no success.
+                    if plan.again_after.is_none_or(|wait| wait > LONGEST_REST) {
+                        desk.queue.forget(&key);
                     }
                     desk.queue.done(&key);
                     continue;
@@ -507,7 +551,7 @@ impl Supervisor {
             .iter()
             .filter(|desk| desk.queue.working() < desk.controller.workers())
             .filter(|desk| desk.controller.resources().iter().all(|id| self.world.is_synced(*id)))
-            .filter_map(|desk| desk.queue.next_at())
+            .filter_map(|desk| if desk.queue.has_ready() { Some(now.mono) } else { desk.queue.next_at() })
             .min()
     }
 
@@ -525,23 +569,23 @@ impl Supervisor {
         }
         let name = self.desks[done.controller].controller.name();
         if !done.events.is_empty() {
-            let api = self.api(name);
+            let (api, source) = (self.api(name), self.desks[done.controller].controller.source());
             for (regarding, text) in done.events {
-                self.recorder.record(&api, name, regarding, text, (now.wall, now.mono));
+                self.recorder.record(&api, source, regarding, text, (now.wall, now.mono));
             }
         }
         let desk = &mut self.desks[done.controller];
         for news in &done.news {
             desk.controller.learn(&done.key, news);
         }
+        let is_ok = done.result.is_ok();
         match done.result {
             Ok(()) => {
-                desk.queue.forget(&done.key);
-                if !done.news.is_empty() {
+                // A question that was answered says nothing of whether the write after it fails again.
+                if done.news.is_empty() {
+                    desk.queue.forget(&done.key);
+                } else {
                     desk.queue.add(done.key.clone());
-                }
-                if let Some(wait) = done.again_after {
-                    desk.queue.add_at(done.key.clone(), now.mono + wait);
                 }
             }
             Err(status) => {
@@ -555,6 +599,10 @@ impl Supervisor {
                     tracing::info!(controller = name, key, wait_ms, %status, "round failed, will look again");
                 }
             }
+        }
+        // Also after a failure, whose backoff may be far longer than a deadline.
+        if let Some(wait) = done.again_after.filter(|wait| is_ok || *wait > LONGEST_REST) {
+            desk.queue.add_at(done.key.clone(), now.mono + wait.min(LONGEST_WAIT));
         }
         desk.queue.done(&done.key);
     }

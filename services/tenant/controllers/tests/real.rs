@@ -56,11 +56,19 @@ async fn start() -> Cluster {
 }
 
 async fn start_with(pki: ClusterPki, dialer: Option<Arc<dyn NodeDialer>>) -> Cluster {
+    start_on(SystemClock::shared(), pki, dialer).await
+}
+
+/// For tests with paused time.
+async fn start_paused() -> Cluster {
+    start_on(tenant_client::fake::TokioClock::shared(), ClusterPki::generate().unwrap(), None).await
+}
+
+async fn start_on(clock: base_clock::SharedClock, pki: ClusterPki, dialer: Option<Arc<dyn NodeDialer>>) -> Cluster {
     let _ = tracing_subscriber::fmt()
         .with_env_filter("tenant_controllers=debug,tenant_scheduler=debug")
         .with_test_writer()
         .try_init();
-    let clock = SystemClock::shared();
     let group = Group::in_memory(Limits::default());
     let first = bootstrap::command(&bootstrap::Options {
         now: clock.now(),
@@ -94,7 +102,8 @@ async fn start_with(pki: ClusterPki, dialer: Option<Arc<dyn NodeDialer>>) -> Clu
     let api_for = move |component: &str| loops.client(tenant_controllers::identity(component), None);
     let scheduler = tenant_scheduler::Config { holder: "cell-1".to_owned() };
     tokio::spawn(Scheduler::run(api_for("kube-scheduler"), clock.clone(), scheduler, stop.clone()));
-    let config = tenant_controllers::Config::new("cell-1", pki.ca_pem());
+    let mut config = tenant_controllers::Config::new("cell-1", pki.ca_pem());
+    config.token_signer = Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok()));
     tokio::spawn(Controllers::run(api_for, clock, config, stop.clone()));
     Cluster { api: plane.client(admin, None), plane, stop }
 }
@@ -116,6 +125,14 @@ impl Cluster {
             Err(status) if status.is_not_found() => Value::Null,
             Err(status) => panic!("{status:?}"),
         }
+    }
+    /// What a GET of `path` answers; null for an error.
+    async fn get(&self, path: &str) -> Value {
+        self.api.get_raw(path).await.map_or(Value::Null, |json| serde_json::from_slice(&json).unwrap())
+    }
+    async fn merge(&self, of: &Gvr, namespace: &str, name: &str, patch: Value) {
+        let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
+        self.api.patch(of, None, namespace, name, Patch::Merge(patch)).await.unwrap();
     }
     async fn all(&self, of: &Gvr, namespace: &str) -> Vec<Value> {
         let options = ListOptions { namespace: Some(namespace.to_owned()), ..ListOptions::default() };
@@ -207,6 +224,14 @@ macro_rules! until {
         }
     };
 }
+
+// Below the macro, which they use.
+#[path = "real/autoscaling.rs"]
+mod autoscaling;
+#[path = "real/storage.rs"]
+mod storage;
+#[path = "real/upkeep.rs"]
+mod upkeep;
 
 fn template(app: &str, image: &str) -> Value {
     json!({"metadata": {"labels": {"app": app}}, "spec": {"containers": [{"name": "c", "image": image,

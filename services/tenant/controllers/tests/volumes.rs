@@ -27,6 +27,10 @@ async fn what_is_in_use_stays_until_it_is_not() {
         json!({"apiVersion": "v1", "kind": "PersistentVolume",
             "metadata": {"name": "x", "finalizers": ["kubernetes.io/pv-protection"]}, "status": {"phase": phase}})
     };
+    let (mut bound, mut holder) = (volume("Bound"), claim.clone());
+    holder["metadata"]["uid"] = json!(uuid::Uuid::from_u128(7));
+    holder["spec"]["volumeName"] = json!("x");
+    bound["spec"]["claimRef"] = holder["metadata"].clone();
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttributesClass",
         "metadata": {"name": "x", "finalizers": ["kubernetes.io/vac-protection"]}, "driverName": "d"});
     // What is deleted, what is there besides, and whether it may go.
@@ -35,7 +39,7 @@ async fn what_is_in_use_stays_until_it_is_not() {
         (&CLAIMS, Some("d"), &claim, Some((&PODS, user(""))), true),
         (&CLAIMS, Some("d"), &claim, Some((&PODS, user("n1"))), false),
         (&VOLUMES, None, &volume("Available"), None, true),
-        (&VOLUMES, None, &volume("Bound"), None, false),
+        (&VOLUMES, None, &bound, Some((&CLAIMS, holder)), false),
         (&ATTRIBUTES, None, &class, None, true),
         (&ATTRIBUTES, None, &class, Some((&CLAIMS, claim.clone())), false),
     ] {

@@ -4,4 +4,5 @@ pub(crate) mod accounts;
 pub(crate) mod definitions;
 pub(crate) mod endpoint;
 pub(crate) mod garbage;
+pub(crate) mod migration;
 pub(crate) mod namespaces;

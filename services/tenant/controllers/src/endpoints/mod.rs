@@ -5,8 +5,12 @@
 //!
 //! Not here: the endpoints of Services without selector, which are their owner's.
 
+mod hints;
+#[cfg(test)]
+mod fixtures;
 pub(crate) mod legacy;
 pub(crate) mod mirror;
+pub(crate) mod peers;
 pub(crate) mod slices;
 
 use std::collections::HashMap;
@@ -43,19 +47,16 @@ impl Selectors {
                 wake(key);
             }
             res::PODS => {
-                if change.kind == ChangeKind::Changed
-                    && change.old.is_some_and(|old| is_same(old, change.object))
-                {
-                    return;
-                }
                 let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
                 let labels =
                     [Some(change.object), change.old].into_iter().flatten().map(|pod| &pod.header.labels);
                 let labels: Vec<_> = labels.collect();
-                for (key, selector) in &self.of {
-                    if &*key.namespace == namespace && labels.iter().any(|labels| selector.matches(labels)) {
-                        wake(key.clone());
-                    }
+                let mut concerned = self.of.iter().filter(|(key, selector)| {
+                    &*key.namespace == namespace && labels.iter().any(|labels| selector.matches(labels))
+                }).peekable();
+                let old = change.old.filter(|_| change.kind == ChangeKind::Changed);
+                if concerned.peek().is_some() && !old.is_some_and(|old| is_same(old, change.object)) {
+                    concerned.for_each(|(key, _)| wake(key.clone()));
                 }
             }
             _ => {}
@@ -182,8 +183,8 @@ pub(crate) fn backends(world: &World, service: &Arc<Object>, spec: &ServiceSpec)
 
 fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
     let by_name = spec.ports.iter().flatten().any(|port| matches!(port.target_port, Some(Value::String(_))));
-    let containers = by_name.then(|| pod.field("spec.containers")).flatten().unwrap_or_default();
-    let named = named_ports(&containers);
+    let pod_spec = by_name.then(|| pod.field("spec")).flatten().unwrap_or_default();
+    let named = named_ports(&pod_spec);
     let mut found = Vec::new();
     for port in spec.ports.iter().flatten() {
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
@@ -207,8 +208,9 @@ fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
 }
 
 /// By name and protocol; of several, the first counts.
-fn named_ports(containers: &Value) -> HashMap<(&str, &str), Option<i64>> {
-    let containers = containers.as_array().into_iter().flatten();
+fn named_ports(spec: &Value) -> HashMap<(&str, &str), Option<i64>> {
+    let list = |field: &str| spec[field].as_array().into_iter().flatten();
+    let containers = list("containers").chain(list("initContainers").filter(|one| one["restartPolicy"] == "Always"));
     let mut named = HashMap::new();
     for port in containers.flat_map(|container| container["ports"].as_array().into_iter().flatten()) {
         if let Some(name) = port["name"].as_str() {

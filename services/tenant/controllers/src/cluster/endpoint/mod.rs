@@ -91,3 +91,6 @@ impl Controller for ApiService {
         Plan::of(creations.collect())
     }
 }
+
+#[cfg(test)]
+mod tests;

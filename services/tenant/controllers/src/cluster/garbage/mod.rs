@@ -8,8 +8,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Object, OwnerReference};
-use api_reconcile::{Action, PatchKind, Plan};
+use api_machinery::{Object, OwnerReference, Status};
+use api_reconcile::{Action, EventText, Plan};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -21,15 +21,25 @@ use crate::world::World;
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// Owners known to be gone for good: uids never come back. Bounded, since forgetting costs one request.
-const REMEMBERED: usize = 4096;
+const REMEMBERED: usize = 512;
+/// A reference may say anything, at any length; what no object can be called is not remembered.
+const LONGEST_NAME: usize = 253;
+/// How long a deletion in the foreground waits for custom resources that cannot be listed, as upstream.
+const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct GarbageCollector {
-    absent: HashSet<String>,
-    /// Answers for one object's next round: owner uid, whether it waits for its dependents.
-    present: HashMap<Key, Vec<(String, bool)>>,
+    absent: HashSet<Absent>,
+    /// Answers for one object's next round, by owner uid. There is an entry from the question on, and whatever makes
+    /// the answers doubtful meanwhile removes it.
+    answers: HashMap<Key, Vec<(String, Owner)>>,
 }
 
+/// Namespace and the whole reference. By uid alone, a reference with a wrong name would condemn the real owner's
+/// dependents.
+type Absent = [String; 5];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Owner {
     Solid,
     Gone,
@@ -42,18 +52,28 @@ impl Controller for GarbageCollector {
     fn name(&self) -> &'static str {
         "generic-garbage-collector"
     }
+    fn source(&self) -> &'static str {
+        "garbage-collector-controller"
+    }
     /// Everything.
     fn resources(&self) -> &'static [ResourceId] {
         &[]
     }
+    /// A round is one delete, and as many share one sync of the log.
     fn workers(&self) -> usize {
-        20
+        64
     }
 
     fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
         let header = &change.object.header;
+        let begins_to_wait = is_waiting(change.object) && !change.old.is_some_and(|old| is_waiting(old));
+        if change.kind == ChangeKind::Gone || begins_to_wait {
+            for (key, _) in world.owned_by(&header.uid) {
+                self.answers.remove(key);
+                wake(key.clone());
+            }
+        }
         if change.kind == ChangeKind::Gone {
-            world.owned_by(&header.uid).for_each(|(key, _)| wake(key.clone()));
             wake_waiting_owners(world, change.object, wake);
             return;
         }
@@ -68,7 +88,9 @@ impl Controller for GarbageCollector {
         let waits =
             header.deleting_since.is_some() && (has(change.object, FOREGROUND) || has(change.object, ORPHAN));
         if waits || !header.owners.is_empty() {
-            wake(Key::of(change.of, change.object));
+            let key = Key::of(change.of, change.object);
+            self.answers.remove(&key);
+            wake(key);
         }
         // An owner that waits for this object may wait for it no longer.
         if let Some(old) = change.old {
@@ -77,44 +99,51 @@ impl Controller for GarbageCollector {
         wake_waiting_owners(world, change.object, wake);
     }
 
-    fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
-        let answers = self.present.remove(key).unwrap_or_default();
+    fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
+        let answers = self.answers.remove(key).unwrap_or_default();
         let Some(object) = world.at(key) else { return Plan::nothing() };
-        if object.header.deleting_since.is_none() {
+        let Some(since) = object.header.deleting_since else {
             if world.is_deleting(object) || object.header.owners.is_empty() {
                 return Plan::nothing();
             }
             return self.judge(world, key, object, &answers);
-        }
+        };
         let orphans = has(object, ORPHAN);
         if !orphans && !has(object, FOREGROUND) {
             return Plan::nothing();
         }
         // Dependents not seen yet would be overlooked; but an aggregated server that is dead holds up nobody.
         let mut own = world.catalog().ids().filter(|id| !world.catalog().get(*id).is_elsewhere());
-        if own.any(|id| !world.is_synced(id)) {
-            return Plan { actions: Vec::new(), again_after: Some(Duration::from_secs(1)) };
+        if let Some(unlisted) = own.find(|id| !world.is_synced(*id)) {
+            if now.wall.duration_since(since).unsigned_abs() < PATIENCE {
+                return Plan::after(Duration::from_secs(1));
+            }
+            // One that is overlooked is collected later. After an orphaning deletion, that would be data lost.
+            if orphans {
+                let resource = world.catalog().get(unlisted).gvr.group_resource();
+                let text = format!("dependents cannot be orphaned until {resource} can be listed: check its conversion webhook");
+                let about = convert::regarding(&world.catalog().get(key.of).gvk, object);
+                let warning = Action::Event(about, EventText::warning("FailedToOrphan", text));
+                return Plan { actions: vec![warning], again_after: Some(PATIENCE) };
+            }
         }
         if orphans { self.let_go(world, key, object) } else { self.foreground(world, key, object) }
     }
 
     fn learn(&mut self, key: &Key, news: &News) {
-        if let News::Verified { uid, exists, waits_for_dependents } = news {
-            if *exists {
-                self.present.entry(key.clone()).or_default().push((uid.clone(), *waits_for_dependents));
-            } else {
-                if self.absent.len() >= REMEMBERED {
-                    self.absent.clear();
-                }
-                self.absent.insert(uid.clone());
-            }
+        if let (News::Verified { uid, exists, waits_for_dependents }, Some(answers)) = (news, self.answers.get_mut(key)) {
+            let present = if *waits_for_dependents { Owner::Waits } else { Owner::Solid };
+            answers.push((uid.clone(), if *exists { present } else { Owner::Gone }));
         }
+    }
+    fn failed(&mut self, key: &Key, _status: &Status) {
+        self.answers.remove(key);
     }
 }
 
 impl GarbageCollector {
     /// Whether anybody still owns the object, and what follows.
-    fn judge(&self, world: &World, key: &Key, object: &Arc<Object>, answers: &[(String, bool)]) -> Plan {
+    fn judge(&mut self, world: &World, key: &Key, object: &Arc<Object>, answers: &[(String, Owner)]) -> Plan {
         let mut plan = Plan::nothing();
         let (mut solid, mut gone, mut waiting) = (0, Vec::new(), Vec::new());
         let mut unknown = false;
@@ -126,7 +155,14 @@ impl GarbageCollector {
                 Owner::Unknown => {
                     unknown = true;
                     if let Some(action) = verify(world, key, reference) {
+                        self.answers.insert(key.clone(), answers.to_vec());
                         plan.push(action);
+                    } else if world.catalog().by_kind(&reference.api_version, &reference.kind).is_some() {
+                        let OwnerReference { api_version, kind, name, uid, .. } = reference;
+                        let owner = format!("[{api_version}/{kind}, namespace: , name: {name}, uid: {uid}]");
+                        let text = format!("ownerRef {owner} does not exist in namespace \"\"");
+                        let about = convert::regarding(&world.catalog().get(key.of).gvk, object);
+                        plan.push(Action::Event(about, EventText::warning("OwnerRefInvalidNamespace", text)));
                     } else {
                         // A kind this cluster doesn't serve (now): nothing is deleted on a guess.
                         plan.again(Duration::from_secs(300));
@@ -161,26 +197,33 @@ impl GarbageCollector {
     }
 
     fn look_up(
-        &self,
+        &mut self,
         world: &World,
         key: &Key,
         reference: &OwnerReference,
-        answers: &[(String, bool)],
+        answers: &[(String, Owner)],
     ) -> Owner {
         if let Some(owner) = world.owner(&key.namespace, reference) {
-            let waits = owner.header.deleting_since.is_some() && has(owner, FOREGROUND);
-            return if waits { Owner::Waits } else { Owner::Solid };
+            return if is_waiting(owner) { Owner::Waits } else { Owner::Solid };
         }
-        if self.absent.contains(&reference.uid) {
+        let OwnerReference { api_version, kind, name, uid, .. } = reference.clone();
+        let absent = [key.namespace.to_string(), api_version, kind, name, uid];
+        if self.absent.contains(&absent) {
             return Owner::Gone;
         }
-        match answers.iter().find(|(uid, _)| *uid == reference.uid) {
-            Some((_, true)) => Owner::Waits,
-            Some((_, false)) => Owner::Solid,
-            None => Owner::Unknown,
+        // Two references may share a uid; it is gone only if neither was found.
+        let said = answers.iter().filter(|(uid, _)| *uid == reference.uid).map(|(_, owner)| *owner);
+        let owner = said.min_by_key(|owner| *owner == Owner::Gone).unwrap_or(Owner::Unknown);
+        if owner == Owner::Gone && absent.iter().all(|part| part.len() <= LONGEST_NAME) {
+            if self.absent.len() >= REMEMBERED {
+                self.absent.clear();
+            }
+            self.absent.insert(absent);
         }
+        owner
     }
 
+    /// The dependents are deleted in rounds of their own.
     fn foreground(&self, world: &World, key: &Key, object: &Arc<Object>) -> Plan {
         let mut plan = Plan::nothing();
         let uid = object.header.uid.to_string();
@@ -188,17 +231,10 @@ impl GarbageCollector {
         for (dependent_key, dependent) in world.owned_by(&object.header.uid) {
             let blocks = blocks(dependent, &object.header.uid);
             blocked |= blocks;
-            if world.is_deleting(dependent) {
-                // Owners in a ring would wait for each other for ever: one of them lets go.
-                if blocks && waits_for(world, dependent, &object.header.uid) {
-                    plan.push(stop_blocking(world, dependent_key.of, dependent, &uid));
-                }
-                continue;
+            // Owners in a ring would wait for each other for ever: one of them lets go.
+            if blocks && is_waiting(dependent) && waits_for(world, dependent, &object.header.uid) {
+                plan.push(stop_blocking(world, dependent_key.of, dependent, &uid));
             }
-            let own = self.judge(world, dependent_key, dependent, &[]);
-            // Questions about its other owners are its own round's; its wake-up is the change that made them.
-            let writes = own.actions.into_iter().filter(|action| !matches!(action, Action::Verify { .. }));
-            plan.actions.extend(writes);
         }
         if !blocked {
             plan.push(drop_finalizer(world, key, object, FOREGROUND));
@@ -209,14 +245,15 @@ impl GarbageCollector {
     fn let_go(&self, world: &World, key: &Key, object: &Arc<Object>) -> Plan {
         let uid = object.header.uid.to_string();
         let dependents = world.owned_by(&object.header.uid);
-        let mut plan = Plan::of(
-            dependents
-                .map(|(key, dependent)| drop_owners(world, key.of, dependent, &[uid.as_str()]))
-                .collect(),
-        );
+        let mut plan = Plan::nothing();
+        plan.each(dependents.map(|(key, dependent)| drop_owners(world, key.of, dependent, &[uid.as_str()])));
         plan.push(drop_finalizer(world, key, object, ORPHAN));
         plan
     }
+}
+
+fn is_waiting(object: &Object) -> bool {
+    object.header.deleting_since.is_some() && has(object, FOREGROUND)
 }
 
 fn has(object: &Object, finalizer: &str) -> bool {
@@ -301,17 +338,8 @@ fn drop_finalizer(world: &World, key: &Key, object: &Object, finalizer: &str) ->
 }
 
 fn patch(world: &World, of: ResourceId, object: &Object, field: &str, list: Vec<Value>) -> Action {
-    let list = if list.is_empty() { Value::Null } else { Value::Array(list) };
-    Action::Patch {
-        of: world.catalog().get(of).gvr.clone(),
-        subresource: None,
-        namespace: object.header.namespace.as_deref().map(str::to_owned),
-        name: object.header.name.to_string(),
-        kind: PatchKind::Merge,
-        patch: json!({"metadata": {
-            "uid": object.header.uid.to_string(),
-            "resourceVersion": object.header.revision.to_string(),
-            field: list,
-        }}),
-    }
+    convert::patch_metadata(world, of, object, json!({field: list}))
 }
+
+#[cfg(test)]
+mod tests;

@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use api_machinery::Document;
+use api_machinery::{Document, Gvr};
 use api_reconcile::{Action, Plan};
 use base_clock::Timestamp;
 use serde_json::{Value, json};
@@ -60,7 +60,8 @@ impl Controller for Namespaces {
             }
         } else if change.kind == ChangeKind::Gone {
             let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-            if world.get(res::NAMESPACES, "", namespace).is_some_and(|one| world.is_deleting(one)) {
+            if world.get(res::NAMESPACES, "", namespace).is_some_and(|one| world.is_deleting(one))
+                && world.within(res::PODS, namespace).next().is_none() {
                 wake(Key::new(res::NAMESPACES, "", namespace));
             }
         }
@@ -89,6 +90,8 @@ impl Controller for Namespaces {
                 *id != res::PODS && resource.namespaced && resource.collectable && !resource.is_elsewhere()
             });
             let mut plan = Plan::of(own.map(|id| purge(world, id, key)).collect());
+            // Not in the catalog, since nobody watches them.
+            plan.push(Action::Purge { of: Gvr::core("events"), namespace: key.name.to_string() });
             let deletable =
                 |one: &&ServedElsewhere| one.namespaced && one.verbs.iter().any(|verb| verb == "delete");
             for one in heard.elsewhere.served.iter().filter(deletable) {
@@ -232,3 +235,6 @@ fn report(document: &mut Document, heard: &Heard, now: Timestamp) -> bool {
     }
     changed
 }
+
+#[cfg(test)]
+mod tests;

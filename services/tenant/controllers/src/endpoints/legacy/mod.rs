@@ -1,13 +1,14 @@
 //! Endpoints, the older form: one object per Service, cut off at a thousand addresses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use api_machinery::Document;
-use api_reconcile::{Action, Plan};
+use api_reconcile::{Action, EventText, Plan};
 use serde_json::{Map, Value, json};
+use uuid::Uuid;
 
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
+use crate::controller::{Change, ChangeKind, Controller, Key, Now};
 use crate::convert;
 use crate::world::World;
 
@@ -21,6 +22,8 @@ const MOST: usize = 1000;
 #[derive(Default)]
 pub struct LegacyEndpoints {
     selectors: Selectors,
+    /// The Endpoints that each Service had when it was deleted.
+    left_behind: HashMap<Key, Uuid>,
 }
 
 impl Controller for LegacyEndpoints {
@@ -31,21 +34,32 @@ impl Controller for LegacyEndpoints {
         &[res::SERVICES, res::PODS, res::ENDPOINTS]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
         if change.of == res::ENDPOINTS {
             let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
             wake(Key::new(res::SERVICES, namespace, &change.object.header.name));
             return;
+        }
+        if change.of == res::SERVICES && change.kind == ChangeKind::Gone {
+            let key = Key::of(res::SERVICES, change.object);
+            let known = world.get(res::ENDPOINTS, &key.namespace, &key.name);
+            if let Some(known) = known.filter(|known| known.header.revision < change.object.header.revision) {
+                self.left_behind.insert(key, known.header.uid);
+            }
         }
         self.selectors.concerns(change, wake);
     }
 
     fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
         let known = world.get(res::ENDPOINTS, &key.namespace, &key.name);
+        if known.is_none() || world.at(key).is_some() {
+            self.left_behind.remove(key);
+        }
         let Some(service) = world.at(key) else {
-            // Only what this controller made goes with its Service.
-            let ours = known
-                .filter(|known| known.header.labels.contains_key(MANAGED_BY) && !world.is_deleting(known));
+            // Hand-made ones may be waiting for a Service that is yet to come.
+            let ours = known.filter(|known| !world.is_deleting(known)).filter(|known| {
+                known.header.labels.contains_key(MANAGED_BY) || self.left_behind.get(key) == Some(&known.header.uid)
+            });
             let delete = ours.map(|known| Action::Delete(convert::deletion(world, res::ENDPOINTS, known)));
             return Plan::of(delete.into_iter().collect());
         };
@@ -100,7 +114,16 @@ impl Controller for LegacyEndpoints {
             Some(_) => Action::Update { of, subresource: None, object: document },
             None => Action::Create { of, namespace: Some(key.namespace.to_string()), object: document },
         };
-        Plan::of(vec![action])
+        let name = format!("{}/{}", key.namespace, key.name);
+        let failed = match known {
+            Some(_) => EventText::warning("FailedToUpdateEndpoint", format!("Failed to update endpoint {name}: ")),
+            None => EventText::warning("FailedToCreateEndpoint", format!("Failed to create endpoint for service {name}: ")),
+        };
+        let about = match known {
+            Some(known) => convert::regarding(&resource.gvk, known),
+            None => convert::regarding(&world.catalog().get(res::SERVICES).gvk, service),
+        };
+        Plan::of(vec![action.reported(&about, None, failed)])
     }
 }
 
@@ -151,3 +174,6 @@ fn subsets(backends: &[Backend], spec: &ServiceSpec) -> Vec<Value> {
     }
     subsets
 }
+
+#[cfg(test)]
+mod tests;

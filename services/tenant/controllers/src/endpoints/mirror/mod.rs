@@ -207,3 +207,6 @@ fn labels_and_annotations(endpoints: &Object) -> (Value, Value) {
     let kept = annotations.into_iter().filter(|(key, _)| !OWN_ANNOTATIONS.contains(&key.as_str()));
     (labels.into(), Value::Object(kept.collect()))
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, Plan};
+use api_reconcile::{Action, EventText, Plan};
 use serde_json::{Map, Value, json};
 
 use crate::catalog::{ResourceId, res};
@@ -12,6 +12,7 @@ use crate::controller::{Change, Controller, Key, Now};
 use crate::convert;
 use crate::world::World;
 
+use super::hints::{Hints, Topology};
 use super::{Backend, Ports, Selectors, ServiceSpec, backends, is_family};
 
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -24,17 +25,21 @@ const MOST: usize = 100;
 #[derive(Default)]
 pub struct Slices {
     selectors: Selectors,
+    topology: Topology,
 }
 
 impl Controller for Slices {
     fn name(&self) -> &'static str {
         "endpointslice-controller"
     }
+    fn source(&self) -> &'static str {
+        "endpoint-slice-controller"
+    }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SERVICES, res::PODS, res::SLICES, res::NODES]
     }
 
-    fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
+    fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
         if change.of == res::SLICES {
             let labels = &change.object.header.labels;
             if labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER)
@@ -45,6 +50,7 @@ impl Controller for Slices {
             }
             return;
         }
+        self.topology.concerns(world, change, wake);
         self.selectors.concerns(change, wake);
     }
 
@@ -60,23 +66,30 @@ impl Controller for Slices {
             let labels = &object.header.labels;
             let ours = labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name)
                 && labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
-            if ours && !world.is_deleting(object) {
+            // Those of an earlier Service of this name are the garbage collector's.
+            let is_stale = object.controller().is_some_and(|owner| world.owner(&key.namespace, owner).is_none());
+            if ours && !is_stale && !world.is_deleting(object) {
                 existing.extend(Slice::read(world, object));
             }
         }
         let mut plan = Plan::nothing();
         let labels = labels(service, &spec);
+        let hints = self.topology.hints(world, service);
         let families = spec.families();
         for family in &families {
             let (mine, rest): (Vec<Slice>, Vec<Slice>) =
                 existing.into_iter().partition(|slice| slice.family == **family);
             existing = rest;
-            reconcile(world, service, &spec, family, &labels, &backends, mine, &mut plan);
+            reconcile(world, service, &spec, family, &labels, &backends, &hints, mine, &mut plan);
         }
         // Slices of a family the Service no longer has.
         for slice in existing {
             plan.push(Action::Delete(convert::deletion(world, res::SLICES, &slice.object)));
         }
+        let about = convert::regarding(&world.catalog().get(res::SERVICES).gvk, service);
+        let text = format!("Error updating Endpoint Slices for Service {}/{}: ", key.namespace, key.name);
+        let failed = EventText::warning("FailedToUpdateEndpointSlices", text);
+        plan.actions = plan.actions.into_iter().map(|action| action.reported(&about, None, failed.clone())).collect();
         plan
     }
 }
@@ -115,6 +128,7 @@ fn reconcile(
     family: &str,
     labels: &Map<String, Value>,
     backends: &[Backend],
+    hints: &Hints<'_>,
     existing: Vec<Slice>,
     plan: &mut Plan,
 ) {
@@ -127,6 +141,7 @@ fn reconcile(
             group.1.insert(identity(&endpoint), endpoint);
         }
     }
+    hints.apply(wanted.values_mut().flat_map(|(_, group)| group.values_mut()));
     let mut spare: Vec<Slice> = Vec::new();
     let mut kept: Vec<(Slice, Vec<Value>)> = Vec::new();
     for slice in existing {
@@ -268,3 +283,6 @@ fn create(
         object: Document::from_value(value).unwrap_or_default(),
     }
 }
+
+#[cfg(test)]
+mod tests;

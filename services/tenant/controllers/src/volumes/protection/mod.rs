@@ -1,9 +1,13 @@
 //! Keeps a claim, a volume or a VolumeAttributesClass from vanishing while it is in use: lifts its finalizer
 //! once it is being deleted and nobody needs it, and puts the finalizer on where it is missing.
 
+#[cfg(test)]
+mod tests;
+
 use api_machinery::Object;
 use api_reconcile::{Action, Plan};
 
+use super::{ClaimUse, claims_of};
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, ChangeKind, Controller, Key, Now};
 use crate::convert;
@@ -56,7 +60,7 @@ impl Protection {
                 world
                     .within(res::PODS, namespace)
                     .filter(|pod| world.node_of(pod).is_some())
-                    .any(|pod| claims_of(pod).iter().any(|claim| claim == name))
+                    .any(|pod| holds(pod, object))
             }
             Guarded::Volumes => object.field("status.phase").is_some_and(|phase| phase == "Bound"),
             Guarded::AttributesClasses => [res::CLAIMS, res::VOLUMES]
@@ -92,20 +96,22 @@ impl Controller for Protection {
             }
             return;
         }
+        if world.count(self.guarded()) == 0 {
+            return;
+        }
         // Who used something may use it no longer, by going or by changing.
         let users = change.old.into_iter().chain((change.kind == ChangeKind::Gone).then_some(change.object));
         for user in users {
-            let (namespace, used) = match self.0 {
-                Guarded::Claims => (user.header.namespace.as_deref().unwrap_or_default(), claims_of(user)),
+            let used = match self.0 {
+                Guarded::Claims => claims_of(user),
                 Guarded::Volumes => continue,
-                Guarded::AttributesClasses => ("", classes_of(user)),
+                Guarded::AttributesClasses => {
+                    classes_of(user).iter().map(|name| Key::new(self.guarded(), "", name)).collect()
+                }
             };
-            for name in used {
-                let waits = world
-                    .get(self.guarded(), namespace, &name)
-                    .is_some_and(|object| object.header.deleting_since.is_some());
-                if waits {
-                    wake(Key::new(self.guarded(), namespace, &name));
+            for key in used {
+                if world.at(&key).is_some_and(|object| object.header.deleting_since.is_some()) {
+                    wake(key);
                 }
             }
         }
@@ -131,19 +137,13 @@ impl Controller for Protection {
     }
 }
 
-/// Names of the claims a pod uses, generic ephemeral volumes included.
-fn claims_of(pod: &Object) -> Vec<String> {
-    let volumes = pod.field("spec.volumes").unwrap_or_default();
-    let volumes = volumes.as_array().into_iter().flatten();
-    volumes
-        .filter_map(|volume| match volume["persistentVolumeClaim"]["claimName"].as_str() {
-            Some(claim) => Some(claim.to_owned()),
-            None if volume["ephemeral"].is_object() => {
-                Some(format!("{}-{}", pod.header.name, volume["name"].as_str()?))
-            }
-            None => None,
-        })
-        .collect()
+/// Whether a pod keeps a claim. One that has been shut down lets go of those of its ephemeral volumes: deleted in the
+/// foreground, it waits for them.
+fn holds(pod: &Object, claim: &Object) -> bool {
+    let is_shut_down = || pod.field("metadata.deletionGracePeriodSeconds").is_some_and(|left| left == 0);
+    ClaimUse::all(pod)
+        .iter()
+        .any(|used| used.means(pod, claim) && !(used.template.is_some() && is_shut_down()))
 }
 
 /// Names of the attributes classes a claim or a volume has, wants, or is on its way to.

@@ -1,5 +1,8 @@
 //! What every namespace is given: the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`.
 
+#[cfg(test)]
+mod tests;
+
 use api_machinery::{Document, Object};
 use api_reconcile::{Action, Plan};
 use serde_json::json;

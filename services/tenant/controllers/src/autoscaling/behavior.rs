@@ -1,0 +1,157 @@
+//! `spec.behavior` (KEP-853): stabilization windows against flapping, and policies that limit the rate of change.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use api_machinery::{Document, Quantity};
+use serde_json::Value;
+
+/// Upstream's `--horizontal-pod-autoscaler-downscale-stabilization`.
+const SCALE_DOWN_WINDOW_SECONDS: u64 = 300;
+/// Upstream's `--horizontal-pod-autoscaler-tolerance`.
+const TOLERANCE: f64 = 0.1;
+/// Entries of each list of a [`History`]: the longest window that is valid, an hour, has 240 periods.
+const REMEMBERED: usize = 256;
+
+/// What one autoscaler has recommended and done, each entry with its moment.
+#[derive(Default)]
+pub(super) struct History {
+    recommendations: VecDeque<(Duration, i64)>,
+    /// Replicas added; negative when removed.
+    changes: VecDeque<(Duration, i64)>,
+}
+
+impl History {
+    /// What is found at first sight counts as recommended then, so that a new leader does not scale down at once.
+    pub fn begin(&mut self, current: i64, now: Duration) {
+        if self.recommendations.is_empty() {
+            self.recommendations.push_back((now, current));
+        }
+    }
+    pub fn scaled(&mut self, by: i64, now: Duration) {
+        remember(&mut self.changes, now, by);
+    }
+}
+
+pub(super) struct Behavior {
+    pub min: i64,
+    pub max: i64,
+    /// HPAScalingRules; null without `spec.behavior`.
+    up: Value,
+    down: Value,
+}
+
+/// A number of replicas, and what a condition says of it.
+pub(super) struct Verdict {
+    pub replicas: i64,
+    pub reason: &'static str,
+    pub message: &'static str,
+}
+
+impl Behavior {
+    pub fn of(autoscaler: &Document) -> Behavior {
+        Behavior {
+            min: autoscaler.get_i64("spec.minReplicas").unwrap_or(1).max(1),
+            max: autoscaler.get_i64("spec.maxReplicas").unwrap_or(1),
+            up: autoscaler.get("spec.behavior.scaleUp").cloned().unwrap_or_default(),
+            down: autoscaler.get("spec.behavior.scaleDown").cloned().unwrap_or_default(),
+        }
+    }
+
+    /// The ratios of a metric to its target that change nothing.
+    pub fn tolerance(&self) -> RangeInclusive<f64> {
+        let of = |rules: &Value| {
+            let given = rules.get("tolerance").and_then(|tolerance| Quantity::from_json(tolerance).ok());
+            given.map_or(TOLERANCE, |tolerance| tolerance.ratio(Quantity::whole(1)))
+        };
+        1.0 - of(&self.down)..=1.0 + of(&self.up)
+    }
+
+    /// Records `proposed`, and goes only as far towards it as all recommendations of the window agree.
+    pub fn stabilize(&self, history: &mut History, current: i64, proposed: i64, now: Duration) -> Verdict {
+        let window = |rules: &Value, default| {
+            recent(
+                &history.recommendations,
+                rules["stabilizationWindowSeconds"].as_u64().unwrap_or(default),
+                now,
+            )
+        };
+        let lowest = window(&self.up, 0).fold(proposed, i64::min);
+        let highest = window(&self.down, SCALE_DOWN_WINDOW_SECONDS).fold(proposed, i64::max);
+        // Without `behavior` the older rule holds: the highest, even if it has not been reached yet.
+        let replicas =
+            if self.up.is_null() && self.down.is_null() { highest } else { current.clamp(lowest, highest) };
+        // Of equal recommendations in a row only the latest matters.
+        if history.recommendations.back().is_some_and(|(_, last)| *last == proposed) {
+            history.recommendations.pop_back();
+        }
+        remember(&mut history.recommendations, now, proposed);
+        let (reason, message) = match replicas - proposed {
+            0 => ("ReadyForNewScale", "recommended size matches current size"),
+            ..0 => (
+                "ScaleUpStabilized",
+                "recent recommendations were lower than current one, applying the lowest recent recommendation",
+            ),
+            1.. => (
+                "ScaleDownStabilized",
+                "recent recommendations were higher than current one, applying the highest recent recommendation",
+            ),
+        };
+        Verdict { replicas, reason, message }
+    }
+
+    /// Keeps `desired` within the bounds and the policies; `current` is within the bounds.
+    pub fn limit(&self, history: &History, current: i64, desired: i64, now: Duration) -> Verdict {
+        let ceiling =
+            allowance(&self.up, 1, history, current, now).map_or((2 * current).max(4), |more| current + more);
+        let floor = allowance(&self.down, -1, history, current, now).map_or(0, |fewer| current - fewer);
+        let replicas = desired.min(ceiling).min(self.max).max(floor).max(self.min);
+        let (reason, message) = match replicas - desired {
+            0 => ("DesiredWithinRange", "the desired count is within the acceptable range"),
+            ..0 if replicas == self.max => {
+                ("TooManyReplicas", "the desired replica count is more than the maximum replica count")
+            }
+            ..0 => {
+                ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate")
+            }
+            1.. if replicas == self.min => {
+                ("TooFewReplicas", "the desired replica count is less than the minimum replica count")
+            }
+            1.. => (
+                "ScaleDownLimit",
+                "the desired replica count is decreasing faster than the maximum scale rate",
+            ),
+        };
+        Verdict { replicas, reason, message }
+    }
+}
+
+/// By how many replicas `rules` still allow to go in the direction `sign`; `None` without policies.
+fn allowance(rules: &Value, sign: i64, history: &History, current: i64, now: Duration) -> Option<i64> {
+    let left = rules["policies"].as_array().into_iter().flatten().map(|policy| {
+        let moved: i64 = recent(&history.changes, policy["periodSeconds"].as_u64().unwrap_or(0), now).sum();
+        let value = policy["value"].as_i64().unwrap_or(0);
+        let per_period = match policy["type"].as_str() {
+            Some("Percent") => (current - moved).max(0).saturating_mul(value).saturating_add(99) / 100,
+            _ => value,
+        };
+        (per_period - sign * moved).max(0)
+    });
+    match rules["selectPolicy"].as_str() {
+        Some("Disabled") => Some(0),
+        Some("Min") => left.min(),
+        _ => left.max(),
+    }
+}
+
+fn recent(entries: &VecDeque<(Duration, i64)>, seconds: u64, now: Duration) -> impl Iterator<Item = i64> {
+    entries.iter().filter(move |(at, _)| now.saturating_sub(*at).as_secs() < seconds).map(|(_, value)| *value)
+}
+
+fn remember(entries: &mut VecDeque<(Duration, i64)>, now: Duration, value: i64) {
+    if entries.len() == REMEMBERED {
+        entries.pop_front();
+    }
+    entries.push_back((now, value));
+}

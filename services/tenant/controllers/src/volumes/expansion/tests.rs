@@ -1,0 +1,27 @@
+use serde_json::json;
+
+use super::*;
+use crate::scene::{Scene, merged};
+
+#[test]
+fn only_a_bound_claim_that_grows_waits_for_a_resizer() {
+    for (size, volume, events) in [
+        ("2Gi", json!({}), 1),
+        ("1024Mi", json!({}), 0),
+        ("2Gi", json!({"spec": {"claimRef": {"uid": "another"}}}), 0),
+        ("2Gi", json!({"metadata": {"annotations": {PROVISIONED_BY: local_path::PROVISIONER}}}), 0),
+    ] {
+        let mut scene = Scene::new(Expansion);
+        let claim = json!({"spec": {"volumeName": "v"}, "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
+        scene.put(res::CLAIMS, "c", claim);
+        let bound = json!({"spec": {"claimRef": scene.read(res::CLAIMS, "c")["metadata"]}});
+        scene.put(res::VOLUMES, "v", merged(bound, volume));
+        scene.settle();
+        scene.edit(res::CLAIMS, "c", json!({"spec": {"resources": {"requests": {"storage": size}}}}));
+        scene.settle();
+        assert_eq!(
+            scene.events,
+            vec!["ExternalExpanding: waiting for an external controller to expand this PVC"; events]
+        );
+    }
+}

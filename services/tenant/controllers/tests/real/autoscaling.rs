@@ -1,0 +1,96 @@
+//! The metrics APIs, built in and aggregated, and autoscalers on them.
+
+use std::sync::Mutex;
+
+use base_net::pki::{Profile, YEAR};
+use tenant_outbound::testing::{OneNode, TlsServer};
+
+use super::*;
+
+const AUTOSCALERS: Gvr = Gvr::new("autoscaling", "v2", "horizontalpodautoscalers");
+const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
+
+/// A cluster whose node `n1`, kubelet and pods alike, answers requests by their path.
+async fn start_serving(answer: impl Fn(&str) -> Value + Send + Sync + 'static) -> (Cluster, TlsServer) {
+    let pki = ClusterPki::generate().unwrap();
+    let profile =
+        Profile { dns_names: vec!["n1".to_owned()], server: true, lifetime: YEAR, ..Profile::default() };
+    let server = TlsServer::with(&pki.ca().issue(&profile).unwrap(), pki.ca_pem(), None, move |request| {
+        http::Response::new(answer(request.uri().path()).to_string().into())
+    })
+    .await;
+    let cluster = start_with(pki, Some(OneNode::new("n1", server.address))).await;
+    cluster.node("n1").await;
+    cluster.create(&DEPLOYMENTS, "default", workload("Deployment", "web", json!({"replicas": 1}))).await;
+    until!("it runs", cluster.read(&DEPLOYMENTS, "default", "web").await["status"]["readyReplicas"] == 1);
+    (cluster, server)
+}
+
+async fn scales_to_three(cluster: &Cluster, metric: Value) {
+    let autoscaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
+        "spec": {"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+            "maxReplicas": 9, "metrics": [metric]}});
+    cluster.create(&AUTOSCALERS, "default", autoscaler).await;
+    until!("it says so", cluster.read(&AUTOSCALERS, "default", "a").await["status"]["desiredReplicas"] == 3);
+    until!("three run", cluster.read(&DEPLOYMENTS, "default", "web").await["status"]["readyReplicas"] == 3);
+}
+
+#[tokio::test]
+async fn a_kubelets_figures_are_served_and_scaled_by() {
+    let summary = Arc::new(Mutex::new(Value::Null));
+    let served = summary.clone();
+    let (cluster, kubelet) = start_serving(move |_| served.lock().unwrap().clone()).await;
+    let foreign = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "foreign"},
+        "spec": {"nodeName": "n2", "containers": [{"name": "c", "image": "one"}]}});
+    cluster.create(&PODS, "default", foreign).await;
+    let stats = json!({"name": "c", "cpu": {"time": "2026-01-01T00:00:00Z", "usageNanoCores": 7},
+        "memory": {"workingSetBytes": 3 << 20}});
+    let pods = cluster.all(&PODS, "default").await;
+    let pods: Value =
+        pods.iter().map(|pod| json!({"podRef": pod["metadata"], "containers": [stats]})).collect();
+    *summary.lock().unwrap() = json!({"node": stats, "pods": pods});
+    assert_eq!(kubelet.requests(), 0, "nobody has asked yet");
+
+    let (node, pods) = (format!("{METRICS}/nodes/n1"), format!("{METRICS}/pods"));
+    let (node, pods) = tokio::join!(cluster.get(&node), cluster.get(&pods));
+    assert_eq!(kubelet.requests(), 1, "one scrape serves both");
+    assert_eq!(node["usage"], json!({"cpu": "7n", "memory": "3072Ki"}));
+    assert_eq!(pods["items"].as_array().unwrap().len(), 1, "a node is believed about its own pods only");
+    assert_eq!(pods["items"][0]["containers"], json!([{"name": "c", "usage": node["usage"]}]));
+    for path in ["namespaces/kube-system/pods", "pods?labelSelector=app%3Dother"] {
+        assert_eq!(cluster.get(&format!("{METRICS}/{path}")).await["items"], json!([]), "{path}");
+    }
+    let stranger = cluster.plane.client(UserInfo::service_account("default", "default"), None);
+    for (api, path, code) in [
+        (&stranger, "nodes", 403),
+        (&cluster.api, "namespaces/default/pods/foreign", 404),
+        (&cluster.api, "pods?watch=true", 405),
+        (&cluster.api, "pods?fieldSelector=spec.nodeName%3Dn1", 400),
+    ] {
+        assert_eq!(api.get_raw(&format!("{METRICS}/{path}")).await.unwrap_err().code, code, "{path}");
+    }
+    let target = json!({"type": "AverageValue", "averageValue": "1Mi"});
+    scales_to_three(&cluster, json!({"type": "Resource", "resource": {"name": "memory", "target": target}}))
+        .await;
+}
+
+#[tokio::test]
+async fn a_tenants_own_servers_take_over() {
+    let (cluster, _server) = start_serving(|path| json!({"path": path, "items": [{"value": "30"}]})).await;
+    tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "adapter"},
+        "spec": {"selector": {"app": "web"}, "ports": [{"port": 443}]}});
+    cluster.create(&Gvr::core("services"), "default", service).await;
+    for group in ["metrics.k8s.io", "external.metrics.k8s.io"] {
+        let registration = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
+            "metadata": {"name": format!("v1beta1.{group}")},
+            "spec": {"group": group, "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100,
+                "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "adapter"}}});
+        cluster.create(&Gvr::new("apiregistration.k8s.io", "v1", "apiservices"), "", registration).await;
+        let path = format!("/apis/{group}/v1beta1/nodes");
+        until!("it answers", cluster.get(&path).await["path"] == path);
+    }
+    let external =
+        json!({"metric": {"name": "queue"}, "target": {"type": "AverageValue", "averageValue": "10"}});
+    scales_to_three(&cluster, json!({"type": "External", "external": external})).await;
+}
