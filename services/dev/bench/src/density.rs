@@ -53,6 +53,9 @@ pub struct Density {
     /// Clusters to create and delete, twice; the aim is for 10,000
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     churned: usize,
+    /// Clusters whose scheduler and controllers run and have nothing to do
+    #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
+    idle: usize,
 }
 
 impl Density {
@@ -83,6 +86,17 @@ impl Density {
             Row::new(format!("{wake}, p50"), millis(wakes.value_at_quantile(0.5)), ""),
             Row::new(format!("{wake}, p99"), millis(wakes.value_at_quantile(0.99)), "under 50 ms"),
         ])
+    }
+
+    /// The whole cell is measured, so its loops take at most this.
+    pub async fn idle(&self, binary: &Path) -> Result<Vec<Row>> {
+        let on = Bench::start(binary, "0", "0").await?;
+        on.create(self.idle).await?;
+        on.until_all(Some(Temperature::Active)).await?;
+        tokio::time::sleep(SETTLE).await;
+        let cpu = on.cpu_ms_per_second(2 * RENEW).await? / self.idle as f64;
+        let what = format!("{} idle clusters with scheduler and controllers running, CPU each", self.idle);
+        Ok(vec![Row::new(what, format!("{cpu:.3} ms/s"), "under 0.1 ms/s")])
     }
 
     pub async fn heartbeats(&self, binary: &Path) -> Result<Vec<Row>> {

@@ -12,13 +12,16 @@ mod density;
 mod etcd;
 mod failover;
 mod load;
+mod node;
 mod replicas;
 mod rows;
 mod scheduling;
 mod server;
+mod services;
 mod store;
 mod subject;
 mod table;
+mod workloads;
 
 use std::path::PathBuf;
 
@@ -42,6 +45,12 @@ const SECTIONS: &[&str] = &[
     "groups",
     "restart",
     "archive",
+    "services",
+    "node",
+    "deployment",
+    "namespace",
+    "idle",
+    "scheduling",
 ];
 
 #[derive(Debug, Parser)]
@@ -61,6 +70,14 @@ struct Arguments {
     store: store::Store,
     #[command(flatten)]
     archive: archive::Archive,
+    #[command(flatten)]
+    services: services::Services,
+    #[command(flatten)]
+    node: node::Node,
+    #[command(flatten)]
+    workloads: workloads::Workloads,
+    #[command(flatten)]
+    scheduling: scheduling::Scheduling,
     /// Clusters to create
     #[arg(long, default_value_t = 200, value_parser = at_least_one)]
     clusters: usize,
@@ -85,9 +102,6 @@ struct Arguments {
     /// CustomResourceDefinitions to wait for
     #[arg(long, default_value_t = 50, value_parser = at_least_one)]
     definitions: usize,
-    /// Pods to schedule, and nodes to schedule them to
-    #[arg(long, default_value_t = 5_000, value_parser = at_least_one)]
-    scheduled: usize,
     /// The checkout, for figures of the console; needs its built pages, Node and Chromium
     #[arg(long)]
     sources: Option<PathBuf>,
@@ -173,6 +187,24 @@ fn main() -> Result<()> {
     if arguments.wants("archive") {
         measured.take("archive", runtime.block_on(arguments.archive.figures(&arguments.binary)));
     }
+    if arguments.wants("scheduling") {
+        measured.take("scheduling", runtime.block_on(arguments.scheduling.figures(&arguments.binary)));
+    }
+    if arguments.wants("deployment") {
+        measured.take("deployment", runtime.block_on(arguments.workloads.deployment(&arguments.binary)));
+    }
+    if arguments.wants("namespace") {
+        measured.take("namespace", runtime.block_on(arguments.workloads.namespace(&arguments.binary)));
+    }
+    if arguments.wants("idle") {
+        measured.take("idle", runtime.block_on(arguments.density.idle(&arguments.binary)));
+    }
+    if arguments.wants("node") && dev_testkit::is_root() {
+        measured.take("node", runtime.block_on(arguments.node.figures(&arguments.binary)));
+    }
+    if arguments.wants("services") && dev_testkit::is_root() {
+        measured.take("Services", arguments.services.figures());
+    }
     if arguments.wants("puts") {
         measured.take("puts", runtime.block_on(arguments.store.puts()));
     }
@@ -202,8 +234,6 @@ async fn measure(fleet: &Fleet, arguments: &Arguments, measured: &mut Measured) 
     measured.take("definitions", server::definitions(fleet, arguments.definitions).await);
     measured.take("idle watches", server::idle_watches(fleet).await);
     measured.take("large lists", server::large_lists(fleet).await);
-    let scheduled = arguments.scheduled;
-    measured.take("scheduling", scheduling::figures(fleet, scheduled, scheduled).await);
     if dev_testkit::is_root() {
         measured.take("load balancers", cloud::balancers(fleet).await);
         measured.take("machines", cloud::machines(fleet).await);

@@ -180,7 +180,12 @@ async fn cluster_config(fleet: &Fleet, name: &str) -> Result<Kubeconfig> {
     Kubeconfig::parse(&manager.kubeconfig(&org, &name).await?.kubeconfig)
 }
 
-async fn create_all(api: &ApiClient, path: &str, count: usize, body: impl Fn(usize) -> Value) -> Result<()> {
+pub(crate) async fn create_all(
+    api: &ApiClient,
+    path: &str,
+    count: usize,
+    body: impl Fn(usize) -> Value,
+) -> Result<()> {
     stream::iter(0..count)
         .map(|number| {
             let body = body(number);

@@ -43,5 +43,6 @@ mod webhook;
 pub use attributes::{Annotations, Attributes, Lookup, Operation, Options, SideWrite, Warnings};
 pub use chain::{Admission, Chain, default_chain, extended_chain};
 pub use policy::{MutatingPolicies, ValidatingPolicies};
+pub use quota::quota_usage;
 pub use reinvocation::Reinvocation;
 pub use webhook::{MutatingWebhooks, ValidatingWebhooks, WebhookMetrics, in_clients_words};

@@ -37,11 +37,11 @@ impl Admission for ResourceQuota {
             return Ok(Vec::new());
         }
         let group_resource = attributes.gvr.group_resource();
-        let mut grows = uses(attributes, new);
+        let mut grows = uses(attributes.gvr, new);
         if attributes.operation == Operation::Update
             && let Some(old) = old
         {
-            let before = uses(attributes, old);
+            let before = uses(attributes.gvr, old);
             for (name, amount) in &mut grows {
                 if let Some(before) = before.get(name) {
                     *amount = amount.minus(*before);
@@ -67,7 +67,7 @@ fn charge(
     grows: &Amounts,
     group_resource: &str,
 ) -> Result<Option<SideWrite>, Status> {
-    if !in_scope(quota, new, group_resource) {
+    if !in_scope(&quota.field("spec").unwrap_or_default(), new, group_resource) {
         return Ok(None);
     }
     let amounts = |path: &str| crate::resources::amounts(quota.field(path).as_ref());
@@ -136,11 +136,21 @@ fn charge(
     }))
 }
 
+/// What an object of the resource `of` uses of a quota with this `spec`. The controller that recounts asks here,
+/// so that it never gives back what admission has charged.
+pub fn quota_usage(spec: &Value, of: &Gvr, object: &Document) -> BTreeMap<String, Quantity> {
+    if !in_scope(spec, object, &of.group_resource()) {
+        return Amounts::new();
+    }
+    let mut all = uses(of, object);
+    all.retain(|name, _| spec["hard"].get(name).is_some());
+    all
+}
+
 /// What one object counts as, by the names quotas use.
-fn uses(attributes: &Attributes<'_>, object: &Document) -> Amounts {
+fn uses(gvr: &Gvr, object: &Document) -> Amounts {
     let one = Quantity::whole(1);
     let mut all = Amounts::new();
-    let gvr = attributes.gvr;
     let generic = if gvr.group.is_empty() {
         format!("count/{}", gvr.resource)
     } else {
@@ -164,6 +174,12 @@ fn uses(attributes: &Attributes<'_>, object: &Document) -> Amounts {
                     all.insert("services.loadbalancers".to_owned(), one);
                     if object.get("spec.allocateLoadBalancerNodePorts") != Some(&Value::Bool(false)) {
                         all.insert("services.nodeports".to_owned(), ports);
+                    } else {
+                        let ports = object.get_array("spec.ports").iter();
+                        let chosen = ports.map(|port| i64::from(port["nodePort"].as_i64() > Some(0))).sum();
+                        if chosen > 0 {
+                            all.insert("services.nodeports".to_owned(), Quantity::whole(chosen));
+                        }
                     }
                 }
                 _ => {}
@@ -258,16 +274,16 @@ fn must_specify(
 }
 
 /// Whether a quota's scopes cover the object; scopes other than a claim's class are about pods.
-fn in_scope(quota: &Object, new: &Document, group_resource: &str) -> bool {
-    let scopes = quota.field("spec.scopes");
+fn in_scope(spec: &Value, new: &Document, group_resource: &str) -> bool {
+    let scopes = spec.get("scopes");
     let simple = scopes
-        .iter()
+        .into_iter()
         .filter_map(Value::as_array)
         .flatten()
         .filter_map(Value::as_str)
         .map(|scope| scope_matches(scope, "Exists", &[], new, group_resource));
-    let selector = quota.field("spec.scopeSelector.matchExpressions");
-    let selected = selector.iter().filter_map(Value::as_array).flatten().map(|one| {
+    let selector = spec.pointer("/scopeSelector/matchExpressions");
+    let selected = selector.into_iter().filter_map(Value::as_array).flatten().map(|one| {
         let text = |name: &str| one.get(name).and_then(Value::as_str).unwrap_or_default();
         let values: Vec<&str> = one
             .get("values")
@@ -296,7 +312,8 @@ fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, g
         return false;
     }
     let terminating = new.get_i64("spec.activeDeadlineSeconds").is_some_and(|seconds| seconds >= 0);
-    let best_effort = of_pod(new, "requests").is_empty() && of_pod(new, "limits").is_empty();
+    let asks = |kind: &str| of_pod(new, kind).keys().any(|name| name == "cpu" || name == "memory");
+    let best_effort = !asks("requests") && !asks("limits");
     match scope {
         "Terminating" => terminating,
         "NotTerminating" => !terminating,

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use api_machinery::{Document, Gvr, Object, Reason, Status};
 use async_trait::async_trait;
@@ -30,6 +31,8 @@ pub struct FakeApi {
     state: Arc<Mutex<State>>,
     revision: Arc<watch::Sender<u64>>,
     clock: SharedClock,
+    /// How many ids were made, if they are to be the same in every run.
+    ids: Option<Arc<AtomicU64>>,
 }
 
 type Key = (String, String, String);
@@ -50,7 +53,11 @@ struct State {
 impl FakeApi {
     pub fn new(clock: SharedClock) -> FakeApi {
         let state = State { revision: 1, ..State::default() };
-        FakeApi { state: Arc::new(Mutex::new(state)), revision: Arc::new(watch::channel(1).0), clock }
+        FakeApi { state: Arc::new(Mutex::new(state)), revision: Arc::new(watch::channel(1).0), clock, ids: None }
+    }
+    /// With uids and generated names that are the same in every run.
+    pub fn repeatable(clock: SharedClock) -> FakeApi {
+        FakeApi { ids: Some(Arc::default()), ..FakeApi::new(clock) }
     }
 
     /// The next `verb` (`create`, `update`, `patch`, `delete`, `list`, `watch`) on `resource` is refused.
@@ -121,10 +128,16 @@ impl FakeApi {
         }
     }
 
+    fn id(&self) -> Uuid {
+        let Some(ids) = &self.ids else { return Uuid::new_v4() };
+        // In the first five digits, of which names are made.
+        Uuid::from_u128(u128::from(ids.fetch_add(1, Ordering::Relaxed) + 1).rotate_right(20))
+    }
+
     fn stamp(&self, document: &mut Document, old: Option<&Object>) {
         let (uid, created) = match old {
             Some(old) => (old.header.uid.to_string(), rfc3339(old.header.created)),
-            None => (Uuid::new_v4().to_string(), rfc3339(self.clock.now())),
+            None => (self.id().to_string(), rfc3339(self.clock.now())),
         };
         if document.uid().is_empty() || old.is_some() {
             document.set("metadata.uid", uid);
@@ -392,7 +405,7 @@ impl Api for FakeApi {
             object.set("metadata.namespace", namespace.clone());
         }
         if object.name().is_empty() {
-            let suffix = Uuid::new_v4().simple().to_string();
+            let suffix = self.id().simple().to_string();
             let name = format!("{}{}", object.generate_name(), &suffix[..5]);
             object.set("metadata.name", name);
         }

@@ -1,9 +1,10 @@
 //! What a controller is.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Object, Status};
+use api_machinery::{Object, Quantity, Status};
 use api_reconcile::Plan;
 use base_clock::Timestamp;
 use tenant_client::Elsewhere;
@@ -56,7 +57,7 @@ pub struct Change<'a> {
 }
 
 /// What a controller learns from the API when its plan asked.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum News {
     /// `Action::Verify`: whether the object with this uid exists.
     Verified { uid: String, exists: bool, waits_for_dependents: bool },
@@ -66,8 +67,10 @@ pub enum News {
     Discovered(Elsewhere),
     /// `Action::Purge`: what is left in the namespace, and what stands in the way of deleting it.
     Purged { resource: String, left: usize, finalizers: Vec<String>, error: Option<String> },
-    /// `Action::Count`.
-    Counted { resource: String, count: i64 },
+    /// `Action::Read`: JSON, or why not.
+    Read { path: String, answer: Result<Arc<[u8]>, Box<Status>> },
+    /// `Action::Count`: the sums by the quota's names, and over how many objects.
+    Counted { used: BTreeMap<String, Quantity>, objects: usize },
     /// `Action::Sign`: why not.
     SignFailed { message: String },
 }
@@ -79,6 +82,10 @@ pub enum News {
 pub trait Controller: Send {
     /// Whose hand writes: `deployment-controller`.
     fn name(&self) -> &'static str;
+    /// Whom its Events are from, where upstream has another name for that.
+    fn source(&self) -> &'static str {
+        self.name()
+    }
     /// Its plans wait until all of these have been listed.
     fn resources(&self) -> &'static [ResourceId];
     /// Which keys to look at after `change`.

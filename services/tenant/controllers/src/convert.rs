@@ -103,7 +103,12 @@ pub(crate) fn create(world: &World, of: ResourceId, mut object: Document) -> Act
 }
 
 /// An update of the status, unless the document has it already.
-pub(crate) fn write_status(world: &World, of: ResourceId, document: &Document, status: Value) -> Option<Action> {
+pub(crate) fn write_status(
+    world: &World,
+    of: ResourceId,
+    document: &Document,
+    status: Value,
+) -> Option<Action> {
     (*document.status().unwrap_or(&json!({})) != status).then(|| {
         let mut object = document.clone();
         object.set("status", status);
@@ -112,7 +117,13 @@ pub(crate) fn write_status(world: &World, of: ResourceId, document: &Document, s
 }
 
 /// A merge patch of this very version of the object.
-pub(crate) fn patch(world: &World, of: ResourceId, object: &Object, subresource: Option<&'static str>, mut patch: Value) -> Action {
+pub(crate) fn patch(
+    world: &World,
+    of: ResourceId,
+    object: &Object,
+    subresource: Option<&'static str>,
+    mut patch: Value,
+) -> Action {
     patch["metadata"]["resourceVersion"] = json!(object.header.revision.to_string());
     Action::Patch {
         of: world.catalog().get(of).gvr.clone(),
@@ -224,7 +235,11 @@ pub(crate) fn int_or_percent(value: Option<&Value>, total: i64, round_up: bool) 
         Value::String(text) => {
             let percent: i64 = text.strip_suffix('%')?.parse().ok()?;
             let hundredths = percent.checked_mul(total)?;
-            Some(if round_up { hundredths.saturating_add(99).div_euclid(100) } else { hundredths.div_euclid(100) })
+            Some(if round_up {
+                hundredths.saturating_add(99).div_euclid(100)
+            } else {
+                hundredths.div_euclid(100)
+            })
         }
         _ => None,
     }

@@ -31,6 +31,7 @@ mod autoscaling;
 mod bootstrap;
 mod certificates;
 mod cluster;
+mod devices;
 mod endpoints;
 mod nodes;
 mod policies;
@@ -90,6 +91,8 @@ fn all_controllers(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(volumes::protection::Protection::of_claims()),
         Box::new(volumes::protection::Protection::of_volumes()),
         Box::new(volumes::protection::Protection::of_attributes_classes()),
+        Box::new(devices::claims::ResourceClaims::default()),
+        Box::new(devices::eviction::DeviceTaintEviction::default()),
         Box::new(certificates::Certificates::default()),
         Box::new(bootstrap::ClusterInfoSigner::new(config.cluster_info.clone())),
         Box::new(bootstrap::TokenCleaner),

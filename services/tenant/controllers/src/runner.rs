@@ -372,7 +372,8 @@ impl Hands {
         if found.is_empty() {
             return News::Purged { resource, left: 0, finalizers: Vec::new(), error: None };
         }
-        let living: Vec<_> = found.iter().filter(|one| one.header.deleting_since.is_none()).cloned().collect();
+        let living: Vec<_> =
+            found.iter().filter(|one| one.header.deleting_since.is_none()).cloned().collect();
         let (api, gvr) = (self.api.clone(), of.clone());
         let deletes = living.into_iter().map(move |object| purge_one(api.clone(), gvr.clone(), object));
         let mut answers = futures::stream::iter(deletes).buffer_unordered(PURGE_MOST).boxed();
@@ -436,7 +437,8 @@ impl Hands {
 async fn outwait(api: &SharedApi, of: &Gvr, namespace: &str) {
     let options = ListOptions { namespace: Some(namespace.to_owned()), ..ListOptions::default() };
     loop {
-        let is_away = api.list(of, options.clone()).await.is_err_and(|status| matches!(status.code, 503 | 504));
+        let is_away =
+            api.list(of, options.clone()).await.is_err_and(|status| matches!(status.code, 503 | 504));
         tokio::time::sleep(Duration::from_secs(1)).await;
         if !is_away {
             return;

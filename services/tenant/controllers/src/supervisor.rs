@@ -206,7 +206,12 @@ impl Supervisor {
         }
         let desks = controllers
             .into_iter()
-            .map(|controller| Desk { controller, queue: Queue::new(Backoff::CONTROLLER), api: None, resting: HashMap::new() })
+            .map(|controller| Desk {
+                controller,
+                queue: Queue::new(Backoff::CONTROLLER),
+                api: None,
+                resting: HashMap::new(),
+            })
             .collect();
         Supervisor {
             agenda: config.agenda,

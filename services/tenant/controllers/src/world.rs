@@ -1,7 +1,7 @@
 //! What one tenant's supervisor has seen of its cluster.
 //!
 //! A map of shared objects per resource, and the indexes controllers need: by owner, and pods by node.
-//! Nothing is parsed but headers and two fields of a pod.
+//! Nothing is parsed but headers, selectors and the state of pods.
 //!
 //! What the controllers wrote themselves is taken in at once ([`World::wrote`], [`World::deleted`]), before
 //! the watch tells; that is why no controller here counts expectations. Revisions decide between the two
@@ -11,19 +11,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use api_machinery::{LabelSelector, Object};
-use serde::Deserialize;
 use uuid::Uuid;
 
 use crate::catalog::{Catalog, ResourceId, res};
 use crate::controller::Key;
+use crate::convert;
+use crate::workloads::pods::{PodState, PodView};
 
 #[derive(Debug)]
 pub struct World {
     catalog: Arc<Catalog>,
     shelves: Vec<Shelf>,
-    owned: HashMap<Uuid, BTreeSet<Key>>,
+    owned: HashMap<Uuid, BTreeMap<Key, Arc<Object>>>,
     pods_on: BTreeMap<Arc<str>, BTreeSet<PodName>>,
-    node_of: HashMap<Uuid, Arc<str>>,
+    /// With their node.
+    pods: HashMap<Uuid, (PodState, Option<Arc<str>>)>,
+    selectors: HashMap<Uuid, LabelSelector>,
     /// Deletes the API has accepted and no watch has shown yet.
     doomed: HashSet<Uuid>,
 }
@@ -39,18 +42,6 @@ struct Shelf {
     synced: bool,
 }
 
-#[derive(Deserialize)]
-struct PodNode<'a> {
-    #[serde(borrow, default)]
-    spec: PodNodeSpec<'a>,
-}
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase", default)]
-struct PodNodeSpec<'a> {
-    #[serde(borrow)]
-    node_name: Option<std::borrow::Cow<'a, str>>,
-}
-
 impl World {
     pub fn new(catalog: Arc<Catalog>) -> World {
         let shelves = (0..catalog.len()).map(|_| Shelf::default()).collect();
@@ -59,7 +50,8 @@ impl World {
             shelves,
             owned: HashMap::new(),
             pods_on: BTreeMap::new(),
-            node_of: HashMap::new(),
+            pods: HashMap::new(),
+            selectors: HashMap::new(),
             doomed: HashSet::new(),
         }
     }
@@ -71,6 +63,11 @@ impl World {
     }
     pub fn is_synced(&self, of: ResourceId) -> bool {
         self.shelf(of).synced
+    }
+    /// How far the watch has come.
+    #[cfg(test)]
+    pub(crate) fn observed(&self, of: ResourceId) -> u64 {
+        self.shelf(of).observed
     }
     pub fn get(&self, of: ResourceId, namespace: &str, name: &str) -> Option<&Arc<Object>> {
         self.shelf(of).objects.get(&(namespace.into(), name.into()))
@@ -107,7 +104,7 @@ impl World {
     }
     /// Everything that names `owner` among its owners.
     pub fn owned_by(&self, owner: &Uuid) -> impl Iterator<Item = (&Key, &Arc<Object>)> {
-        self.owned.get(owner).into_iter().flatten().filter_map(|key| Some((key, self.at(key)?)))
+        self.owned.get(owner).into_iter().flatten()
     }
     /// Objects of one resource that `owner` controls.
     pub fn controlled_by(&self, of: ResourceId, owner: &Uuid) -> Vec<&Arc<Object>> {
@@ -124,7 +121,24 @@ impl World {
         names.filter_map(|(namespace, name)| self.get(res::PODS, namespace, name))
     }
     pub fn node_of(&self, pod: &Object) -> Option<&Arc<str>> {
-        self.node_of.get(&pod.header.uid)
+        self.pods.get(&pod.header.uid)?.1.as_ref()
+    }
+    /// Of the newest version of a pod that is known.
+    pub(crate) fn state(&self, pod: &Object) -> PodState {
+        self.pods.get(&pod.header.uid).map(|(state, _)| *state).unwrap_or_default()
+    }
+    /// Of a workload or a disruption budget.
+    pub fn selector(&self, object: &Object) -> Option<&LabelSelector> {
+        self.selectors.get(&object.header.uid)
+    }
+    /// The workloads or budgets of one resource that select `object`.
+    pub fn selecting<'a>(
+        &'a self,
+        of: ResourceId,
+        object: &'a Object,
+    ) -> impl Iterator<Item = &'a Arc<Object>> {
+        let near = self.within(of, object.header.namespace.as_deref().unwrap_or_default());
+        near.filter(|one| self.selector(one).is_some_and(|selector| selector.matches(&object.header.labels)))
     }
     /// Being deleted, as far as anybody knows: our own accepted deletes count before the watch shows them.
     pub fn is_deleting(&self, object: &Object) -> bool {
@@ -248,18 +262,20 @@ impl World {
         let key = Key::of(of, object);
         for owner in &object.header.owners {
             if let Ok(uid) = Uuid::parse_str(&owner.uid) {
-                self.owned.entry(uid).or_default().insert(key.clone());
+                self.owned.entry(uid).or_default().insert(key.clone(), object.clone());
             }
         }
-        if of == res::PODS
-            && let Some(node) = node_name(object)
-        {
-            let node: Arc<str> = match self.pods_on.get_key_value(&*node) {
-                Some((known, _)) => known.clone(),
-                None => node.into(),
-            };
-            self.node_of.insert(object.header.uid, node.clone());
-            self.pods_on.entry(node).or_default().insert((key.namespace.clone(), key.name.clone()));
+        if of == res::PODS {
+            let view = PodView::of(object);
+            let node = Some(view.node()).filter(|node| !node.is_empty()).map(|node| {
+                let entry = self.pods_on.entry(node.into());
+                let shared = entry.key().clone();
+                entry.or_default().insert((key.namespace, key.name));
+                shared
+            });
+            self.pods.insert(object.header.uid, (PodState::of(&view), node));
+        } else if let Some(selector) = selector_of(of, object) {
+            self.selectors.insert(object.header.uid, selector);
         }
         self.shelves[usize::from(of.0)].objects.insert(name, object.clone());
         Some(known)
@@ -277,8 +293,9 @@ impl World {
                 }
             }
         }
+        self.selectors.remove(&object.header.uid);
         if of == res::PODS
-            && let Some(node) = self.node_of.remove(&object.header.uid)
+            && let Some((_, Some(node))) = self.pods.remove(&object.header.uid)
             && let Some(pods) = self.pods_on.get_mut(&node)
         {
             pods.remove(&(key.namespace, key.name));
@@ -297,9 +314,17 @@ fn name_of(object: &Object) -> (Box<str>, Box<str>) {
     (object.header.namespace.clone().unwrap_or_default(), object.header.name.clone())
 }
 
-fn node_name(pod: &Object) -> Option<String> {
-    let parsed: PodNode<'_> = serde_json::from_slice(pod.body()).ok()?;
-    parsed.spec.node_name.filter(|node| !node.is_empty()).map(std::borrow::Cow::into_owned)
+fn selector_of(of: ResourceId, object: &Object) -> Option<LabelSelector> {
+    match of {
+        res::REPLICATION_CONTROLLERS => convert::map_selector(object.field("spec.selector").as_ref()),
+        res::DEPLOYMENTS
+        | res::REPLICA_SETS
+        | res::STATEFUL_SETS
+        | res::DAEMON_SETS
+        | res::JOBS
+        | res::BUDGETS => convert::selector(object.field("spec.selector").as_ref()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

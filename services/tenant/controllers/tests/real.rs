@@ -64,7 +64,11 @@ async fn start_paused() -> Cluster {
     start_on(tenant_client::fake::TokioClock::shared(), ClusterPki::generate().unwrap(), None).await
 }
 
-async fn start_on(clock: base_clock::SharedClock, pki: ClusterPki, dialer: Option<Arc<dyn NodeDialer>>) -> Cluster {
+async fn start_on(
+    clock: base_clock::SharedClock,
+    pki: ClusterPki,
+    dialer: Option<Arc<dyn NodeDialer>>,
+) -> Cluster {
     let _ = tracing_subscriber::fmt()
         .with_env_filter("tenant_controllers=debug,tenant_scheduler=debug")
         .with_test_writer()
@@ -103,7 +107,8 @@ async fn start_on(clock: base_clock::SharedClock, pki: ClusterPki, dialer: Optio
     let scheduler = tenant_scheduler::Config { holder: "cell-1".to_owned() };
     tokio::spawn(Scheduler::run(api_for("kube-scheduler"), clock.clone(), scheduler, stop.clone()));
     let mut config = tenant_controllers::Config::new("cell-1", pki.ca_pem());
-    config.token_signer = Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok()));
+    config.token_signer =
+        Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok()));
     tokio::spawn(Controllers::run(api_for, clock, config, stop.clone()));
     Cluster { api: plane.client(admin, None), plane, stop }
 }
@@ -228,6 +233,8 @@ macro_rules! until {
 // Below the macro, which they use.
 #[path = "real/autoscaling.rs"]
 mod autoscaling;
+#[path = "real/devices.rs"]
+mod devices;
 #[path = "real/storage.rs"]
 mod storage;
 #[path = "real/upkeep.rs"]
@@ -496,4 +503,41 @@ async fn aggregated_objects_end_with_their_owners_and_namespaces() {
     assert!(!cluster.read(&NAMESPACES, "", "d").await.is_null());
     cluster.api.patch(&SLICES, None, Some("wardle"), "api-1", ready(true)).await.unwrap();
     until!("it is gone", cluster.read(&NAMESPACES, "", "d").await.is_null());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_webhook_that_hangs_is_named_and_holds_up_nothing_else() {
+    // The kernel takes its connections, and nobody ever reads them.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = tenant_outbound::testing::OneNode::new("n1", silent.local_addr().unwrap());
+    let cluster = start_with(ClusterPki::generate().unwrap(), Some(node)).await;
+    until!("an account", !cluster.read(&Gvr::core("serviceaccounts"), "default", "default").await.is_null());
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "hook"}, "spec": {"ports": [{"port": 443}]}});
+    cluster.create(&Gvr::core("services"), "default", service).await;
+    let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "metadata": {"name": "hook", "labels": {"kubernetes.io/service-name": "hook"}}, "ports": [{"port": 443}],
+        "endpoints": [{"addresses": ["10.244.0.9"], "nodeName": "n1", "conditions": {"ready": true}}]});
+    cluster.create(&SLICES, "default", slice).await;
+    let hooks = Gvr::new("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations");
+    let hook = json!({"apiVersion": hooks.api_version(), "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": "hook"}, "webhooks": [{
+            "name": "hangs.example.com", "timeoutSeconds": 1, "sideEffects": "None", "admissionReviewVersions": ["v1"],
+            "clientConfig": {"service": {"namespace": "default", "name": "hook"}},
+            "objectSelector": {"matchLabels": {"app": "held"}},
+            "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}]}]});
+    cluster.create(&hooks, "", hook).await;
+    for (name, replicas) in [("held", i32::MAX), ("free", 2)] {
+        cluster
+            .create(&DEPLOYMENTS, "default", workload("Deployment", name, json!({"replicas": replicas})))
+            .await;
+    }
+    let names_it = |one: &Value| {
+        one["reason"] == "FailedCreate" && one["message"].to_string().contains("hangs.example.com")
+    };
+    let conditions =
+        async || cluster.read(&DEPLOYMENTS, "default", "held").await["status"]["conditions"].take();
+    until!("the other has its pods", cluster.all(&PODS, "default").await.len() == 2);
+    until!("a condition", conditions().await.as_array().is_some_and(|all| all.iter().any(names_it)));
+    until!("an Event", cluster.all(&Gvr::core("events"), "default").await.iter().any(names_it));
+    assert!(silent.set_nonblocking(true).and_then(|()| silent.accept()).is_ok(), "it was called");
 }

@@ -239,3 +239,30 @@ async fn controllers_find_their_way_after_a_restart_and_a_lost_watch() {
     cluster.api.remove(&PODS, "d", &pod);
     until("it is replaced again", || images(&cluster).len() == 3 && is_rolled_out(&cluster, "web", 3)).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_events_of_many_pods_are_combined() {
+    let cluster = cluster();
+    cluster.api.put(&DEPLOYMENTS, deployment("web", "one", 40));
+    let combined = || cluster.api.all(&EVENTS).into_iter().find(|event| event["count"] == 25 - 9);
+    until("the burst is used up", || combined().is_some()).await;
+    let message = combined().unwrap()["message"].to_string();
+    assert!(message.contains("(combined from similar events): Created pod: web-"), "{message}");
+    assert_eq!(cluster.events("SuccessfulCreate").len(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusals_are_tried_again_ever_later_and_at_once_when_a_quota_changes() {
+    let cluster = cluster();
+    for at in 0..30 {
+        cluster.api.fail_next("create", "pods", api_machinery::Status::bad_request(format!("not web-{at}")));
+    }
+    cluster.api.put(&DEPLOYMENTS, deployment("web", "one", 1));
+    tokio::time::sleep(Duration::from_secs(3600)).await;
+    assert_eq!(cluster.count(&PODS), 0, "fewer than 30 tries in an hour");
+    for _ in 0..30 {
+        cluster.api.put(&QUOTAS, json!({"metadata": {"namespace": "d", "name": "q"}}));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(cluster.count(&PODS), 1);
+}

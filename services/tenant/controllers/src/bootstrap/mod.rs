@@ -50,7 +50,7 @@ fn read(secret: &Object) -> Option<Token> {
     Some(Token {
         id,
         secret: text("token-secret")?,
-        signs: text("usage-bootstrap-signing")? == "true",
+        signs: text("usage-bootstrap-signing").is_some_and(|usage| usage == "true"),
         expires,
     })
 }
@@ -183,7 +183,9 @@ impl Controller for TokenCleaner {
         }
         let Some(token) = read(secret) else { return Plan::nothing() };
         if is_expired(&token, now.wall) {
-            return Plan::of(vec![Action::Delete(convert::deletion(world, res::SECRETS, secret))]);
+            let mut deletion = convert::deletion(world, res::SECRETS, secret);
+            deletion.resource_version = Some(secret.header.revision.to_string());
+            return Plan::of(vec![Action::Delete(deletion)]);
         }
         let mut plan = Plan::nothing();
         if let Some(left) = left(&token, now.wall) {
@@ -194,16 +196,4 @@ impl Controller for TokenCleaner {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_signature_is_a_detached_jws() {
-        let signature = sign("hello", "abcdef", "0123456789abcdef");
-        let (header, tag) = signature.split_once("..").unwrap();
-        assert_eq!(URL_SAFE_NO_PAD.decode(header).unwrap(), br#"{"alg":"HS256","kid":"abcdef"}"#);
-        let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode("hello"));
-        let key = hmac::Key::new(hmac::HMAC_SHA256, b"0123456789abcdef");
-        hmac::verify(&key, signed.as_bytes(), &URL_SAFE_NO_PAD.decode(tag).unwrap()).unwrap();
-    }
-}
+mod tests;

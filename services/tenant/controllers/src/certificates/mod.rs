@@ -78,7 +78,7 @@ impl Controller for Certificates {
             || document.get_str("status.certificate").is_some_and(|c| !c.is_empty());
         let since = conditions.iter().filter_map(|one| convert::time(one.get("lastUpdateTime"))).max();
         let since = since.unwrap_or(object.header.created);
-        let keep = if done || has("Approved") { KEEP_DONE } else { KEEP_PENDING };
+        let keep = if done { KEEP_DONE } else { KEEP_PENDING };
         let age = u64::try_from(convert::seconds_between(since, now.wall)).unwrap_or(0);
         if age >= keep.as_secs() {
             return Plan::of(vec![Action::Delete(convert::deletion(world, res::SIGNING_REQUESTS, object))]);
@@ -142,7 +142,11 @@ impl Controller for Certificates {
             News::Reviewed { subresource, allowed } => {
                 self.reviewed.entry(key.clone()).or_default().push((subresource, *allowed));
             }
-            News::Verified { .. } | News::Discovered(_) | News::Purged { .. } | News::Counted { .. } => {}
+            News::Verified { .. }
+            | News::Discovered(_)
+            | News::Purged { .. }
+            | News::Counted { .. }
+            | News::Read { .. } => {}
         }
     }
 }
@@ -179,3 +183,6 @@ fn with_condition(
     document.set("status.conditions", Value::Array(conditions));
     document
 }
+
+#[cfg(test)]
+mod tests;

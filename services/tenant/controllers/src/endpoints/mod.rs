@@ -5,9 +5,9 @@
 //!
 //! Not here: the endpoints of Services without selector, which are their owner's.
 
-mod hints;
 #[cfg(test)]
 mod fixtures;
+mod hints;
 pub(crate) mod legacy;
 pub(crate) mod mirror;
 pub(crate) mod peers;
@@ -51,9 +51,13 @@ impl Selectors {
                 let labels =
                     [Some(change.object), change.old].into_iter().flatten().map(|pod| &pod.header.labels);
                 let labels: Vec<_> = labels.collect();
-                let mut concerned = self.of.iter().filter(|(key, selector)| {
-                    &*key.namespace == namespace && labels.iter().any(|labels| selector.matches(labels))
-                }).peekable();
+                let mut concerned = self
+                    .of
+                    .iter()
+                    .filter(|(key, selector)| {
+                        &*key.namespace == namespace && labels.iter().any(|labels| selector.matches(labels))
+                    })
+                    .peekable();
                 let old = change.old.filter(|_| change.kind == ChangeKind::Changed);
                 if concerned.peek().is_some() && !old.is_some_and(|old| is_same(old, change.object)) {
                     concerned.for_each(|(key, _)| wake(key.clone()));
@@ -210,7 +214,8 @@ fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
 /// By name and protocol; of several, the first counts.
 fn named_ports(spec: &Value) -> HashMap<(&str, &str), Option<i64>> {
     let list = |field: &str| spec[field].as_array().into_iter().flatten();
-    let containers = list("containers").chain(list("initContainers").filter(|one| one["restartPolicy"] == "Always"));
+    let containers =
+        list("containers").chain(list("initContainers").filter(|one| one["restartPolicy"] == "Always"));
     let mut named = HashMap::new();
     for port in containers.flat_map(|container| container["ports"].as_array().into_iter().flatten()) {
         if let Some(name) = port["name"].as_str() {

@@ -58,9 +58,14 @@ pub(super) fn wanted(node: &Value, may_evict: bool, now: Timestamp) -> Vec<Value
     taints
 }
 
+/// Whether this is the taint that a node gets when it is given up.
+pub(super) fn is_for_eviction(taint: &Value) -> bool {
+    taint["effect"] == "NoExecute" && (taint["key"] == NOT_READY || taint["key"] == UNREACHABLE)
+}
+
 /// How long a pod with these tolerations bears the `NoExecute` taints, in seconds since they were put on:
 /// `None` for ever.
-pub(super) fn bears(tolerations: &[Value], taints: &[Value]) -> Option<u64> {
+pub(crate) fn bears(tolerations: &[Value], taints: &[Value]) -> Option<u64> {
     let mut least: Option<u64> = None;
     for taint in taints.iter().filter(|taint| taint["effect"] == "NoExecute") {
         let fitting = tolerations.iter().filter(|toleration| tolerates(toleration, taint));

@@ -3,9 +3,11 @@
 pub(crate) mod cron;
 pub(crate) mod daemon;
 pub(crate) mod deployment;
-mod failure_policy;
+#[cfg(test)]
+pub(crate) mod fixtures;
 mod hash;
 pub(crate) mod job;
+mod owners;
 pub(crate) mod pods;
 pub(crate) mod replicas;
 mod revisions;

@@ -1,11 +1,139 @@
 //! What controllers read of a pod, and how they make one.
 
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
 use api_machinery::{Document, Gvk, Object};
+use api_reconcile::{Action, Plan, Spread};
 use base_clock::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::convert::{controller_reference, seconds_between};
+use crate::catalog::{ResourceId, res};
+use crate::controller::Now;
+use crate::convert::{self, controller_reference, seconds_between};
+use crate::world::World;
+
+/// Pods made or deleted in one round, as upstream: a wrong number in `replicas` should take a while.
+pub(crate) const BURST: usize = 500;
+/// And what their templates may come to together, since a plan holds them all.
+const BURST_BYTES: usize = 2 << 20;
+/// The pause before something that went wrong as soon as it was made is made again. Upstream's client is held to 20
+/// requests a second; nothing else would keep a loop here from doing that thousands of times.
+pub(crate) const MOMENT: Duration = Duration::from_secs(1);
+
+/// One pod, as a workload's plan sees it.
+#[derive(Clone, Copy)]
+pub(crate) struct Pod<'a> {
+    pub object: &'a Arc<Object>,
+    pub state: PodState,
+    pub deleting: bool,
+}
+
+impl<'a> Pod<'a> {
+    pub fn all(world: &World, objects: Vec<&'a Arc<Object>>) -> Vec<Pod<'a>> {
+        let read = |object: &'a Arc<Object>| Pod {
+            object,
+            state: world.state(object),
+            deleting: world.is_deleting(object),
+        };
+        objects.into_iter().map(read).collect()
+    }
+    pub fn is_active(&self) -> bool {
+        !self.deleting && !self.state.is_over()
+    }
+    pub fn is_terminating(&self) -> bool {
+        self.deleting && !self.state.is_over()
+    }
+    /// Upstream's order of who goes first when there are too many. `crowd` is how many siblings share its node.
+    pub fn usefulness(&self, crowd: usize, now: Now) -> impl Ord + use<> {
+        // Ages within a power of two of each other count as equal, so that a scale-down spreads over cohorts.
+        let age = |at: Timestamp| (now.wall.as_nanosecond() - at.as_nanosecond()).checked_ilog2();
+        let PodState { bound, phase, ready, ready_since, deletion_cost, restarts, .. } = self.state;
+        let (created, uid) = (age(self.object.header.created), self.object.header.uid);
+        (
+            bound,
+            phase,
+            ready,
+            deletion_cost,
+            Reverse(crowd),
+            ready_since.map(age),
+            Reverse(restarts),
+            created,
+            uid,
+        )
+    }
+}
+
+/// What the [`World`] keeps of each pod beside its header, so that a plan over thousands parses none.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PodState {
+    pub phase: Phase,
+    pub bound: bool,
+    pub ready: bool,
+    pub evicted: bool,
+    pub ready_since: Option<Timestamp>,
+    /// Since when somebody other than its kubelet has meant to delete it.
+    pub disrupted_since: Option<Timestamp>,
+    /// Of all its containers together.
+    pub restarts: i64,
+    pub deletion_cost: i32,
+    /// In an indexed Job.
+    pub index: Option<i64>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    #[default]
+    Pending,
+    Unknown,
+    Running,
+    Succeeded,
+    Failed,
+}
+
+impl PodState {
+    pub fn of(view: &PodView) -> PodState {
+        let number = |name: &str| view.metadata.annotations.as_ref()?.get(name)?.parse::<i32>().ok();
+        let holds = |kind: &str| view.condition(kind).filter(|condition| condition.status == "True");
+        let disruption =
+            holds("DisruptionTarget").filter(|one| one.reason.as_deref() != Some("TerminationByKubelet"));
+        let containers = view.status.container_statuses.iter().chain(&view.status.init_container_statuses);
+        PodState {
+            phase: match view.phase() {
+                "Unknown" => Phase::Unknown,
+                "Running" => Phase::Running,
+                "Succeeded" => Phase::Succeeded,
+                "Failed" => Phase::Failed,
+                _ => Phase::Pending,
+            },
+            bound: !view.node().is_empty(),
+            ready: view.is_ready(),
+            evicted: view.status.reason.as_deref() == Some("Evicted"),
+            ready_since: holds("Ready").and_then(|ready| ready.last_transition_time),
+            disrupted_since: disruption.and_then(|one| one.last_transition_time),
+            restarts: containers.flatten().map(|status| status.restart_count).sum(),
+            deletion_cost: number("controller.kubernetes.io/pod-deletion-cost").unwrap_or(0),
+            index: number("batch.kubernetes.io/job-completion-index").filter(|at| *at >= 0).map(i64::from),
+        }
+    }
+    pub fn is_over(&self) -> bool {
+        matches!(self.phase, Phase::Succeeded | Phase::Failed)
+    }
+    /// Ready for `min_ready_seconds`. If time alone is missing, `plan` looks again then.
+    pub fn is_available(&self, min_ready_seconds: i64, now: Now, plan: &mut Plan) -> bool {
+        if min_ready_seconds <= 0 {
+            return self.ready;
+        }
+        let Some(since) = self.ready_since else { return false };
+        let left = min_ready_seconds - seconds_between(since, now.wall);
+        if left > 0 {
+            plan.again(Duration::from_secs(left.unsigned_abs()));
+        }
+        left <= 0
+    }
+}
 
 /// The few fields that decide anything; everything else of a pod is skipped unparsed.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -64,9 +192,7 @@ pub(crate) struct PodCondition {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ContainerStatus {
-    pub name: String,
     pub restart_count: i64,
-    pub state: Value,
 }
 
 impl PodView {
@@ -99,30 +225,6 @@ impl PodView {
     pub fn is_ready(&self) -> bool {
         self.condition("Ready").is_some_and(|ready| ready.status == "True")
     }
-    pub fn ready_since(&self) -> Option<Timestamp> {
-        self.condition("Ready").filter(|ready| ready.status == "True")?.last_transition_time
-    }
-    /// Ready for `min_ready_seconds`: `Ok`, or how many seconds are left; `Err(None)` when it isn't ready.
-    pub fn available(&self, min_ready_seconds: i64, now: Timestamp) -> Result<(), Option<i64>> {
-        if !self.is_ready() {
-            return Err(None);
-        }
-        if min_ready_seconds <= 0 {
-            return Ok(());
-        }
-        let Some(since) = self.ready_since() else { return Err(None) };
-        let left = min_ready_seconds - seconds_between(since, now);
-        if left <= 0 { Ok(()) } else { Err(Some(left)) }
-    }
-    pub fn restarts(&self) -> i64 {
-        let statuses = self.status.container_statuses.iter().flatten();
-        statuses.map(|status| status.restart_count).max().unwrap_or(0)
-    }
-    pub fn deletion_cost(&self) -> i32 {
-        let cost = self.metadata.annotations.as_ref();
-        let cost = cost.and_then(|all| all.get("controller.kubernetes.io/pod-deletion-cost"));
-        cost.and_then(|text| text.parse().ok()).unwrap_or(0)
-    }
 }
 
 /// A pod as `template` (a PodTemplateSpec) says, controlled by `owner`. The API names it.
@@ -146,86 +248,37 @@ pub(crate) fn from_template(template: Option<&Value>, gvk: &Gvk, owner: &Object)
     pod
 }
 
-/// Upstream's order of who goes first when there are too many: the least useful pods.
-/// `crowd` is how many ready siblings share the pod's node.
-pub(crate) fn goes_first(
-    (a, a_crowd, a_object): (&PodView, usize, &Object),
-    (b, b_crowd, b_object): (&PodView, usize, &Object),
-    now: Timestamp,
-) -> std::cmp::Ordering {
-    let phase = |pod: &PodView| match pod.phase() {
-        "Pending" => 0,
-        "Unknown" => 1,
-        _ => 2,
-    };
-    // Ages within a power of two of each other count as equal, so that a scale-down spreads over cohorts.
-    let age = |at: Timestamp| match now.as_nanosecond() - at.as_nanosecond() {
-        age if age > 0 => i64::from(age.ilog2()),
-        _ => -1,
-    };
-    (!a.node().is_empty())
-        .cmp(&!b.node().is_empty())
-        .then_with(|| phase(a).cmp(&phase(b)))
-        .then_with(|| a.is_ready().cmp(&b.is_ready()))
-        .then_with(|| a.deletion_cost().cmp(&b.deletion_cost()))
-        .then_with(|| b_crowd.cmp(&a_crowd))
-        .then_with(|| match (a.ready_since(), b.ready_since()) {
-            (Some(a), Some(b)) => age(a).cmp(&age(b)),
-            _ => std::cmp::Ordering::Equal,
-        })
-        .then_with(|| b.restarts().cmp(&a.restarts()))
-        .then_with(|| age(a_object.header.created).cmp(&age(b_object.header.created)))
-        .then_with(|| a_object.header.uid.cmp(&b_object.header.uid))
+/// How many pods of `owner` one round may make.
+pub(crate) fn burst(owner: &Object) -> usize {
+    (BURST_BYTES / owner.body().len()).clamp(1, BURST)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Made in this very second; see [`MOMENT`].
+pub(crate) fn is_brand_new(object: &Object, now: Now) -> bool {
+    seconds_between(object.header.created, now.wall) == 0
+}
 
-    fn pod(node: &str, phase: &str, ready: Option<i64>, cost: &str, restarts: i64) -> (PodView, Object) {
-        let mut conditions = Vec::new();
-        if let Some(at) = ready {
-            let at = Timestamp::from_second(at).unwrap();
-            conditions.push(json!({"type": "Ready", "status": "True", "lastTransitionTime": at.to_string()}));
-        }
-        let value = json!({
-            "apiVersion": "v1",
-            "metadata": {"name": "p", "namespace": "d",
-                "annotations": {"controller.kubernetes.io/pod-deletion-cost": cost}},
-            "spec": {"nodeName": node},
-            "status": {"phase": phase, "conditions": conditions,
-                "containerStatuses": [{"name": "c", "restartCount": restarts}]},
-        });
-        let object = Object::from_document(&Document::from_value(value).unwrap()).unwrap();
-        (PodView::of(&object), object)
+/// Creates and deletes of pods, with the Events that their owner gets for them.
+pub(crate) fn resize(
+    world: &World,
+    (of, owner): (ResourceId, &Object),
+    creates: Vec<Document>,
+    deletes: &[Pod<'_>],
+) -> Option<Action> {
+    if creates.is_empty() && deletes.is_empty() {
+        return None;
     }
-
-    #[test]
-    fn the_least_useful_pod_goes_first() {
-        let now = Timestamp::from_second(10_000).unwrap();
-        let usual = || pod("n", "Running", Some(0), "0", 0);
-        for (first, crowd, second, why) in [
-            (pod("", "Pending", None, "0", 0), 0, pod("n", "Pending", None, "0", 0), "not assigned"),
-            (pod("n", "Pending", None, "0", 0), 0, usual(), "not running"),
-            (pod("n", "Running", None, "0", 0), 0, usual(), "not ready"),
-            (pod("n", "Running", Some(0), "-5", 0), 0, usual(), "cheaper"),
-            (usual(), 2, usual(), "in a crowd"),
-            (pod("n", "Running", Some(9_990), "0", 0), 0, usual(), "ready for less long"),
-            (pod("n", "Running", Some(0), "0", 4), 0, usual(), "restarts more"),
-        ] {
-            let order = goes_first((&first.0, crowd, &first.1), (&second.0, 0, &second.1), now);
-            assert_eq!(order, std::cmp::Ordering::Less, "{why}");
-        }
-    }
-
-    #[test]
-    fn availability_takes_its_time() {
-        let at = |second: i64| Timestamp::from_second(second).unwrap();
-        let (ready, _) = pod("n", "Running", Some(100), "0", 0);
-        let (unready, _) = pod("n", "Running", None, "0", 0);
-        assert_eq!(ready.available(0, at(100)), Ok(()));
-        assert_eq!(ready.available(10, at(104)), Err(Some(6)));
-        assert_eq!(ready.available(10, at(110)), Ok(()));
-        assert_eq!(unready.available(0, at(110)), Err(None));
-    }
+    let pods = &world.catalog().get(res::PODS).gvr;
+    Some(Action::Spread(Spread {
+        regarding: Some(convert::regarding(&world.catalog().get(of).gvk, owner)),
+        creates: creates
+            .into_iter()
+            .map(|pod| (pods.clone(), Some(pod.namespace().to_owned()), pod))
+            .collect(),
+        deletes: deletes.iter().map(|pod| convert::deletion(world, res::PODS, pod.object)).collect(),
+        created: ("SuccessfulCreate", "Created pod: "),
+        create_failed: ("FailedCreate", "Error creating: "),
+        deleted: ("SuccessfulDelete", "Deleted pod: "),
+        delete_failed: ("FailedDelete", "Error deleting: "),
+    }))
 }

@@ -1,24 +1,35 @@
 //! The history of a template, kept in ControllerRevisions: for DaemonSets and StatefulSets.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
-use api_reconcile::Action;
+use api_reconcile::{Action, Plan};
 use serde_json::{Value, json};
 
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Key};
+use crate::controller::Now;
 use crate::convert;
 use crate::world::World;
 
-use super::hash;
+use super::pods::{MOMENT, Pod, is_brand_new};
+use super::{hash, owners};
 
-/// The label by which a pod, and a revision, say which template they are of.
+/// The label by which a pod says which template it is of.
 pub(super) const HASH: &str = "controller-revision-hash";
+
+pub(super) struct History {
+    /// Has the owner's template.
+    pub newest: Revision,
+    /// Oldest first.
+    older: Vec<Revision>,
+}
 
 pub(super) struct Revision {
     pub name: String,
-    pub number: i64,
+    /// What pods made from it have in [`HASH`].
+    pub label: String,
+    number: i64,
     object: Arc<Object>,
     data: Value,
 }
@@ -27,96 +38,92 @@ impl Revision {
     pub fn template(&self) -> &Value {
         &self.data["spec"]["template"]
     }
-    /// What pods made from it are labelled with.
-    pub fn label(&self) -> &str {
-        self.object.header.labels.get(HASH).unwrap_or(&self.name)
+}
+
+impl History {
+    /// The revisions of `owner`, or what to write so that the newest has its template.
+    pub fn of(
+        world: &World,
+        (of, owner): (ResourceId, &Object),
+        document: &Document,
+        now: Now,
+    ) -> Result<History, Plan> {
+        let read = |object: &Arc<Object>| {
+            let name = object.header.name.to_string();
+            let label =
+                object.header.labels.get(HASH).filter(|_| of == res::DAEMON_SETS).unwrap_or(&name).to_owned();
+            let (number, data) = (object.field("revision")?.as_i64()?, object.field("data")?);
+            Some(Revision { name, label, number, data, object: object.clone() })
+        };
+        let claimed = owners::claim(world, (of, owner), res::REVISIONS, |_| true, now)?;
+        let mut older: Vec<Revision> =
+            claimed.into_iter().filter(|one| !world.is_deleting(one)).filter_map(read).collect();
+        older.sort_by_key(|revision| revision.number);
+        let last = older.last().map_or(0, |revision| revision.number);
+        let mut data = json!({"spec": {"template": document.get("spec.template")}});
+        data["spec"]["template"]["$patch"] = json!("replace");
+        let write = match older.iter().rposition(|revision| hash::same(&revision.data, &data)) {
+            Some(at) if older[at].number == last => return Ok(History { newest: older.remove(at), older }),
+            _ if world.is_deleting(owner) => return Err(Plan::nothing()),
+            // Rolled back: the old template is the newest again.
+            Some(at) => {
+                let resource = world.catalog().get(res::REVISIONS);
+                let mut object = convert::document(resource, &older[at].object).unwrap_or_default();
+                object.set("revision", last.saturating_add(1));
+                Action::Update { of: resource.gvr.clone(), subresource: None, object }
+            }
+            None => create(world, (of, owner), document, data, last.saturating_add(1), now)?,
+        };
+        Err(Plan::of(vec![write]))
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Revision> {
+        self.older.iter().chain([&self.newest]).find(|revision| revision.name == name)
+    }
+
+    /// Deletes of the oldest beyond the owner's limit that are neither any pod's nor called `kept`.
+    pub fn surplus(&self, world: &World, owner: &Document, pods: &[Pod<'_>], kept: &str) -> Vec<Action> {
+        let limit =
+            usize::try_from(owner.get_i64("spec.revisionHistoryLimit").unwrap_or(10)).unwrap_or(usize::MAX);
+        let used: HashSet<&str> = pods.iter().filter_map(|pod| pod.object.header.labels.get(HASH)).collect();
+        let unused = self.older.iter().rev().filter(|one| one.name != kept && !used.contains(&*one.label));
+        unused
+            .skip(limit)
+            .map(|one| Action::Delete(convert::deletion(world, res::REVISIONS, &one.object)))
+            .collect()
     }
 }
 
-/// Wakes the owner, of resource `of` and of `kind`, of a revision that changed.
-pub(super) fn wake_owner(change: &Change<'_>, of: ResourceId, kind: &str, wake: &mut dyn FnMut(Key)) {
-    if let Some(owner) = change.object.controller().filter(|owner| owner.kind == kind) {
-        let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-        wake(Key::new(of, namespace, &owner.name));
-    }
-}
-
-/// All of `owner`, oldest first.
-pub(super) fn of(world: &World, owner: &Object) -> Vec<Revision> {
-    let mut revisions: Vec<Revision> = world
-        .controlled_by(res::REVISIONS, &owner.header.uid)
-        .into_iter()
-        .filter_map(|object| {
-            Some(Revision {
-                name: object.header.name.to_string(),
-                number: object.field("revision")?.as_i64()?,
-                data: object.field("data")?,
-                object: object.clone(),
-            })
-        })
-        .collect();
-    revisions.sort_by_key(|revision| (revision.number, revision.name.clone()));
-    revisions
-}
-
-/// The revision with the owner's template, or what to write so that there is one.
-pub(super) fn current<'a>(
+fn create(
     world: &World,
-    of: ResourceId,
-    owner: &Object,
-    template: &Value,
-    revisions: &'a [Revision],
-) -> Result<&'a Revision, Action> {
-    let gvr = world.catalog().get(res::REVISIONS).gvr.clone();
-    let last = revisions.last().map_or(0, |revision| revision.number);
-    let mut data = json!({"spec": {"template": template}});
-    data["spec"]["template"]["$patch"] = json!("replace");
-    if let Some(found) = revisions.iter().rev().find(|revision| hash::same(&revision.data, &data)) {
-        if found.number == last {
-            return Ok(found);
-        }
-        // Rolled back: the old template is the newest again.
-        let mut document =
-            convert::document(world.catalog().get(res::REVISIONS), &found.object).unwrap_or_default();
-        document.set("revision", last + 1);
-        return Err(Action::Update { of: gvr, subresource: None, object: document });
-    }
-    let namespace = owner.header.namespace.as_deref().unwrap_or_default();
-    let taken = |name: &str| world.get(res::REVISIONS, namespace, name).is_some();
+    (of, owner): (ResourceId, &Object),
+    document: &Document,
+    data: Value,
+    number: i64,
+    now: Now,
+) -> Result<Action, Plan> {
     let mut collision = None;
-    let (name, label) = loop {
-        let label = hash::template(&data, collision);
-        let name = format!("{}-{label}", owner.header.name);
-        if !taken(&name) {
-            break (name, label);
+    let (name, hash) = loop {
+        let hash = hash::template(&data, collision);
+        // The rest of 253 characters is the hash's.
+        let name = format!("{:.223}-{hash}", owner.header.name);
+        match world.get(res::REVISIONS, document.namespace(), &name) {
+            None => break (name, hash),
+            // A webhook may be rewriting each one we make.
+            Some(taken) if is_brand_new(taken, now) => return Err(Plan::after(MOMENT)),
+            Some(_) => collision = Some(collision.unwrap_or(0) + 1),
         }
-        collision = Some(collision.unwrap_or(0) + 1);
     };
-    let mut labels = template["metadata"]["labels"].as_object().cloned().unwrap_or_default();
-    let label = if of == res::STATEFUL_SETS { name.clone() } else { label };
-    labels.insert("controller-revision-hash".to_owned(), json!(label));
-    let value = json!({
-        "apiVersion": "apps/v1", "kind": "ControllerRevision",
-        "metadata": {"name": name, "namespace": namespace, "labels": labels,
+    let mut labels = data["spec"]["template"]["metadata"]["labels"].clone();
+    labels[if of == res::DAEMON_SETS { HASH } else { "controller.kubernetes.io/hash" }] = json!(hash);
+    let mut revision = json!({
+        "metadata": {"name": name, "namespace": document.namespace(), "labels": labels,
             "ownerReferences": [convert::controller_reference(&world.catalog().get(of).gvk, owner)]},
-        "revision": last + 1, "data": data,
+        "revision": number, "data": data,
     });
-    Err(Action::Create {
-        of: gvr,
-        namespace: Some(namespace.to_owned()),
-        object: Document::from_value(value).unwrap_or_default(),
-    })
-}
-
-/// Deletes of the oldest beyond `limit` that nobody uses.
-pub(super) fn surplus(world: &World, revisions: &[Revision], used: &[&str], limit: i64) -> Vec<Action> {
-    let unused: Vec<&Revision> = revisions
-        .iter()
-        .filter(|revision| !used.contains(&revision.label()) && !used.contains(&revision.name.as_str()))
-        .collect();
-    let surplus = unused.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
-    unused[..surplus]
-        .iter()
-        .map(|revision| Action::Delete(convert::deletion(world, res::REVISIONS, &revision.object)))
-        .collect()
+    // `kubectl rollout history` reads the change cause here.
+    if let Some(annotations) = document.get("metadata.annotations") {
+        revision["metadata"]["annotations"] = annotations.clone();
+    }
+    Ok(convert::create(world, res::REVISIONS, Document::from_value(revision).unwrap_or_default()))
 }

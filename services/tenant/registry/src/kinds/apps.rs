@@ -367,14 +367,9 @@ impl Strategy for StatefulSets {
     }
     fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
-        new.remove("spec.updateStrategy.rollingUpdate.maxUnavailable");
     }
     fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");
-        let path = "spec.updateStrategy.rollingUpdate.maxUnavailable";
-        if old.get(path).is_none() {
-            new.remove(path);
-        }
     }
     fn validate(&self, new: &Document) -> Errors {
         let mut errors = stateful_spec(new);

@@ -121,7 +121,9 @@ impl Controller for GarbageCollector {
             // One that is overlooked is collected later. After an orphaning deletion, that would be data lost.
             if orphans {
                 let resource = world.catalog().get(unlisted).gvr.group_resource();
-                let text = format!("dependents cannot be orphaned until {resource} can be listed: check its conversion webhook");
+                let text = format!(
+                    "dependents cannot be orphaned until {resource} can be listed: check its conversion webhook"
+                );
                 let about = convert::regarding(&world.catalog().get(key.of).gvk, object);
                 let warning = Action::Event(about, EventText::warning("FailedToOrphan", text));
                 return Plan { actions: vec![warning], again_after: Some(PATIENCE) };
@@ -131,7 +133,9 @@ impl Controller for GarbageCollector {
     }
 
     fn learn(&mut self, key: &Key, news: &News) {
-        if let (News::Verified { uid, exists, waits_for_dependents }, Some(answers)) = (news, self.answers.get_mut(key)) {
+        if let (News::Verified { uid, exists, waits_for_dependents }, Some(answers)) =
+            (news, self.answers.get_mut(key))
+        {
             let present = if *waits_for_dependents { Owner::Waits } else { Owner::Solid };
             answers.push((uid.clone(), if *exists { present } else { Owner::Gone }));
         }

@@ -66,7 +66,9 @@ fn an_owner_stays_until_every_dependent_is_orphaned() {
 
 #[test]
 fn a_resource_that_cannot_be_listed_holds_up_orphaning_alone() {
-    for (propagation, wanted) in [(Propagation::Foreground, "patch secrets owner"), (Propagation::Orphan, "again in 30s")] {
+    for (propagation, wanted) in
+        [(Propagation::Foreground, "patch secrets owner"), (Propagation::Orphan, "again in 30s")]
+    {
         let (mut scene, _) = scene();
         scene.delete(SECRETS, "owner", propagation);
         scene.world.retire(PODS);

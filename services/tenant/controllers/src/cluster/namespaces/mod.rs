@@ -61,7 +61,8 @@ impl Controller for Namespaces {
         } else if change.kind == ChangeKind::Gone {
             let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
             if world.get(res::NAMESPACES, "", namespace).is_some_and(|one| world.is_deleting(one))
-                && world.within(res::PODS, namespace).next().is_none() {
+                && world.within(res::PODS, namespace).next().is_none()
+            {
                 wake(Key::new(res::NAMESPACES, "", namespace));
             }
         }

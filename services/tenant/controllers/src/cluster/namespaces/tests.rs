@@ -23,16 +23,25 @@ fn pods_go_first_and_all_else_after_the_last() {
     assert!(scene.read(SECRETS, "s").is_object());
     scene.remove(PODS, "p");
     scene.settle();
-    assert!(scene.names(NAMESPACES).is_empty() && scene.read(SECRETS, "s").is_null() && scene.api.all(&events).is_empty());
+    assert!(
+        scene.names(NAMESPACES).is_empty()
+            && scene.read(SECRETS, "s").is_null()
+            && scene.api.all(&events).is_empty()
+    );
 }
 
 #[test]
 fn a_namespace_stays_through_a_refusal_and_a_conflict() {
     let mut scene = scene();
-    let third = |scene: &mut Scene<Namespaces>| [(); 3].map(|()| scene.round_unseen(NAMESPACES, "d"))[2].clone();
+    let third =
+        |scene: &mut Scene<Namespaces>| [(); 3].map(|()| scene.round_unseen(NAMESPACES, "d"))[2].clone();
     scene.refuse("delete", SECRETS);
     assert_eq!(third(&mut scene), "update namespaces/status d, again in 5s");
-    assert!(scene.condition_of(NAMESPACES, "d", "NamespaceDeletionContentFailure").ends_with("1 remaining: refused"));
+    assert!(
+        scene
+            .condition_of(NAMESPACES, "d", "NamespaceDeletionContentFailure")
+            .ends_with("1 remaining: refused")
+    );
     scene.edit_unseen(NAMESPACES, "d", json!({}));
     assert_eq!(third(&mut scene), "update namespaces/finalize d, failed 409");
     scene.settle();

@@ -58,7 +58,8 @@ impl Controller for LegacyEndpoints {
         let Some(service) = world.at(key) else {
             // Hand-made ones may be waiting for a Service that is yet to come.
             let ours = known.filter(|known| !world.is_deleting(known)).filter(|known| {
-                known.header.labels.contains_key(MANAGED_BY) || self.left_behind.get(key) == Some(&known.header.uid)
+                known.header.labels.contains_key(MANAGED_BY)
+                    || self.left_behind.get(key) == Some(&known.header.uid)
             });
             let delete = ours.map(|known| Action::Delete(convert::deletion(world, res::ENDPOINTS, known)));
             return Plan::of(delete.into_iter().collect());
@@ -116,8 +117,13 @@ impl Controller for LegacyEndpoints {
         };
         let name = format!("{}/{}", key.namespace, key.name);
         let failed = match known {
-            Some(_) => EventText::warning("FailedToUpdateEndpoint", format!("Failed to update endpoint {name}: ")),
-            None => EventText::warning("FailedToCreateEndpoint", format!("Failed to create endpoint for service {name}: ")),
+            Some(_) => {
+                EventText::warning("FailedToUpdateEndpoint", format!("Failed to update endpoint {name}: "))
+            }
+            None => EventText::warning(
+                "FailedToCreateEndpoint",
+                format!("Failed to create endpoint for service {name}: "),
+            ),
         };
         let about = match known {
             Some(known) => convert::regarding(&resource.gvk, known),

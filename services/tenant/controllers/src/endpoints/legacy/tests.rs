@@ -10,7 +10,10 @@ fn endpoints_follow_their_pods_and_go_with_their_service() {
     scene.edit(PODS, "p1", json!({"status": {"conditions": []}}));
     scene.assert_written_once(SERVICES, "web", (ENDPOINTS, "web"), "update endpoints web");
     let subset = &scene.read(ENDPOINTS, "web")["subsets"][0];
-    assert_eq!([&subset["addresses"][0]["ip"], &subset["notReadyAddresses"][0]["ip"]], ["10.0.0.0", "10.0.0.1"]);
+    assert_eq!(
+        [&subset["addresses"][0]["ip"], &subset["notReadyAddresses"][0]["ip"]],
+        ["10.0.0.0", "10.0.0.1"]
+    );
     assert_eq!(scene.events, ["FailedToUpdateEndpoint: Failed to update endpoint d/web: refused"]);
     scene.remove(SERVICES, "web");
     scene.settle();

@@ -17,7 +17,12 @@ fn hand_made_endpoints_are_mirrored_for_as_long_as_they_are_that() {
         assert_eq!(scene.round_unseen(ENDPOINTS, "web"), "");
         scene.edit(ENDPOINTS, "web", subsets("10.0.0.2"));
         let slice = &scene.names(SLICES)[0];
-        scene.assert_written_once(ENDPOINTS, "web", (SLICES, slice), &format!("update endpointslices {slice}"));
+        scene.assert_written_once(
+            ENDPOINTS,
+            "web",
+            (SLICES, slice),
+            &format!("update endpointslices {slice}"),
+        );
         assert_eq!(scene.read(SLICES, slice)["endpoints"][0]["addresses"], json!(["10.0.0.2"]));
         scene.edit(of, "web", end);
         scene.settle();

@@ -67,7 +67,8 @@ impl Controller for Slices {
             let ours = labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name)
                 && labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
             // Those of an earlier Service of this name are the garbage collector's.
-            let is_stale = object.controller().is_some_and(|owner| world.owner(&key.namespace, owner).is_none());
+            let is_stale =
+                object.controller().is_some_and(|owner| world.owner(&key.namespace, owner).is_none());
             if ours && !is_stale && !world.is_deleting(object) {
                 existing.extend(Slice::read(world, object));
             }
@@ -89,7 +90,8 @@ impl Controller for Slices {
         let about = convert::regarding(&world.catalog().get(res::SERVICES).gvk, service);
         let text = format!("Error updating Endpoint Slices for Service {}/{}: ", key.namespace, key.name);
         let failed = EventText::warning("FailedToUpdateEndpointSlices", text);
-        plan.actions = plan.actions.into_iter().map(|action| action.reported(&about, None, failed.clone())).collect();
+        plan.actions =
+            plan.actions.into_iter().map(|action| action.reported(&about, None, failed.clone())).collect();
         plan
     }
 }

@@ -12,9 +12,15 @@ fn a_change_of_one_pod_rewrites_one_slice() {
     let last = &scene.names(SLICES)[1];
     scene.assert_written_once(SERVICES, "web", (SLICES, last), &format!("update endpointslices {last}"));
     let slice = scene.read(SLICES, last);
-    assert_eq!(slice["endpoints"][0]["conditions"], json!({"ready": false, "serving": true, "terminating": true}));
+    assert_eq!(
+        slice["endpoints"][0]["conditions"],
+        json!({"ready": false, "serving": true, "terminating": true})
+    );
     assert_eq!(slice["ports"][0]["port"], 8080);
-    assert_eq!(scene.events, ["FailedToUpdateEndpointSlices: Error updating Endpoint Slices for Service d/web: refused"]);
+    assert_eq!(
+        scene.events,
+        ["FailedToUpdateEndpointSlices: Error updating Endpoint Slices for Service d/web: refused"]
+    );
 }
 
 #[test]

@@ -1,9 +1,10 @@
-//! Gives each node its block of pod addresses.
+//! Gives each node its block of pod addresses (node IPAM).
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;
+use std::ops::Range;
+use std::sync::Arc;
 
-use api_machinery::Object;
 use api_reconcile::{Action, EventText, PatchKind, Plan};
 use serde_json::json;
 
@@ -13,67 +14,80 @@ use crate::convert;
 use crate::world::World;
 
 pub struct PodRanges {
-    first: u32,
-    blocks: u32,
+    all: Range<u64>,
     block_bits: u8,
+    /// What each node has or was offered: a write that seemed to fail may have been applied.
+    taken: HashMap<Arc<str>, Range<u64>>,
+    /// Nodes for which nothing was left.
+    waiting: BTreeSet<Key>,
 }
 
 impl PodRanges {
     /// Blocks of `/block_bits` out of `cidr`. A block that doesn't fit into it leaves none to give.
     pub fn new(cidr: (Ipv4Addr, u8), block_bits: u8) -> PodRanges {
-        let (address, bits) = cidr;
-        let mask = u32::MAX.checked_shl(32 - u32::from(bits.min(32))).unwrap_or(0);
-        let spread = block_bits.min(30).saturating_sub(bits);
-        let blocks = if block_bits >= bits { 1u32 << spread.min(24) } else { 0 };
-        PodRanges { first: u32::from(address) & mask, blocks, block_bits: block_bits.min(30) }
+        let (taken, waiting) = Default::default();
+        PodRanges { all: addresses(cidr.0, cidr.1), block_bits: block_bits.min(30), taken, waiting }
     }
 
-    fn block(&self, at: u32) -> String {
-        let address = Ipv4Addr::from(self.first + (at << (32 - self.block_bits)));
-        format!("{address}/{}", self.block_bits)
+    /// Nodes may come with ranges of their own, of any size.
+    fn free(&self) -> Option<Range<u64>> {
+        let size = 1 << (32 - self.block_bits);
+        let mut taken: Vec<&Range<u64>> = self.taken.values().collect();
+        taken.sort_unstable_by_key(|range| range.start);
+        let mut start = self.all.start;
+        for range in taken {
+            if range.start < start + size {
+                start = start.max(range.end.next_multiple_of(size));
+            }
+        }
+        (start + size <= self.all.end).then_some(start..start + size)
     }
-}
-
-fn range_of(node: &Object) -> Option<String> {
-    node.field("spec.podCIDR")?.as_str().filter(|range| !range.is_empty()).map(str::to_owned)
 }
 
 impl Controller for PodRanges {
     fn name(&self) -> &'static str {
         "node-controller"
     }
+    fn source(&self) -> &'static str {
+        "cidrAllocator"
+    }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::NODES]
     }
-    /// One at a time: each must see what the last one gave.
-    fn workers(&self) -> usize {
-        1
-    }
+
     fn concerns(&mut self, _world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        // A node never loses its block while it exists, so only new ones are looked at.
-        if change.kind == ChangeKind::Seen {
-            wake(Key::of(res::NODES, change.object));
+        let key = Key::of(res::NODES, change.object);
+        if change.kind == ChangeKind::Gone {
+            self.waiting.remove(&key);
+            if self.taken.remove(&key.name).is_some() {
+                std::mem::take(&mut self.waiting).into_iter().for_each(wake);
+            }
+        } else if let Some(range) = change.object.field("spec.podCIDR").and_then(|text| parse(text.as_str()?))
+        {
+            self.taken.insert(key.name, range);
+        } else if !self.waiting.contains(&key) {
+            wake(key);
         }
     }
+
     fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
         let Some(node) = world.at(key) else { return Plan::nothing() };
-        if range_of(node).is_some() || world.is_deleting(node) {
+        if node.field("spec.podCIDR").is_some_and(|range| range != "") || world.is_deleting(node) {
             return Plan::nothing();
         }
-        let taken: HashSet<String> = world.all(res::NODES).filter_map(|node| range_of(node)).collect();
-        let free = (0..self.blocks).map(|at| self.block(at)).find(|block| !taken.contains(block));
-        let Some(block) = free else {
+        let resource = world.catalog().get(res::NODES);
+        let Some(range) = self.taken.get(&key.name).cloned().or_else(|| self.free()) else {
+            self.waiting.insert(key.clone());
             let text = EventText::normal(
                 "CIDRNotAvailable",
                 format!("Node {} status is now: CIDRNotAvailable", key.name),
             );
-            let about = convert::regarding(&world.catalog().get(res::NODES).gvk, node);
-            let mut plan = Plan::of(vec![Action::Event(about, text)]);
-            plan.again(std::time::Duration::from_secs(60));
-            return plan;
+            return Plan::of(vec![Action::Event(convert::regarding(&resource.gvk, node), text)]);
         };
+        let block = format!("{}/{}", Ipv4Addr::from(range.start as u32), self.block_bits);
+        self.taken.insert(key.name.clone(), range);
         Plan::of(vec![Action::Patch {
-            of: world.catalog().get(res::NODES).gvr.clone(),
+            of: resource.gvr.clone(),
             subresource: None,
             namespace: None,
             name: key.name.to_string(),
@@ -84,18 +98,16 @@ impl Controller for PodRanges {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn blocks_lie_side_by_side_in_the_range() {
-        let ranges = PodRanges::new((Ipv4Addr::new(10, 244, 0, 0), 16), 24);
-        assert_eq!(ranges.blocks, 256);
-        assert_eq!(
-            (ranges.block(0), ranges.block(255)),
-            ("10.244.0.0/24".to_owned(), "10.244.255.0/24".to_owned())
-        );
-        assert_eq!(PodRanges::new((Ipv4Addr::new(10, 0, 0, 0), 24), 16).blocks, 0);
-    }
+fn parse(cidr: &str) -> Option<Range<u64>> {
+    let (address, bits) = cidr.split_once('/')?;
+    Some(addresses(address.parse().ok()?, bits.parse().ok()?))
 }
+
+fn addresses(address: Ipv4Addr, bits: u8) -> Range<u64> {
+    let size = 1 << (32 - bits.min(32));
+    let start = u64::from(u32::from(address)) / size * size;
+    start..start + size
+}
+
+#[cfg(test)]
+mod tests;

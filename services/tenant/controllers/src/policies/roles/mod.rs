@@ -68,3 +68,6 @@ impl Controller for AggregatedRoles {
         Plan::of(vec![Action::Update { of: resource.gvr.clone(), subresource: None, object: document }])
     }
 }
+
+#[cfg(test)]
+mod tests;

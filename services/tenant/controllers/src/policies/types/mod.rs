@@ -65,3 +65,6 @@ impl Controller for PolicyTypes {
         }])
     }
 }
+
+#[cfg(test)]
+mod tests;

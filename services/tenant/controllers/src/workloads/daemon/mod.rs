@@ -1,312 +1,298 @@
 //! DaemonSets: one pod on each node that will have it.
 //!
-//! Pods are pinned to their node by affinity and bound by the scheduler, so that one rule book decides.
-//!
-//! Not here: surge. An update with `maxSurge` replaces that many pods at a time instead of adding them.
+//! Pods are pinned to their node by affinity and bound by the scheduler, so that one rule book decides. An update
+//! either deletes old pods first (`maxUnavailable`) or starts the new beside them (`maxSurge`, KEP-1591).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
 use api_placement::{NodeInfo, PodInfo, admits};
-use api_reconcile::{Action, EventText, Plan, Spread};
+use api_reconcile::{Action, Backoff, EventText, Plan};
 use serde_json::{Value, json};
 
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, ChangeKind, Controller, Key, Now};
-use crate::convert;
+use crate::convert::{self, set_count};
 use crate::world::World;
 
-use super::pods::{PodView, from_template};
-use super::replicas::{claim, set_count, wake_controllers};
-use super::revisions::{self, HASH};
+use super::owners;
+use super::pods::{self, BURST, Phase, Pod};
+use super::revisions::{HASH, History};
+
+const REQUIRED: &str = "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution";
+/// Between two replacements of an ended pod on one node, whose kubelet may refuse them all; as upstream.
+const REPLACE: Backoff = Backoff { first: Duration::from_secs(1), most: Duration::from_secs(900) };
 
 #[derive(Default)]
-pub struct DaemonSets;
+pub struct DaemonSets {
+    /// Nodes as placement reads them; only while there are DaemonSets.
+    nodes: HashMap<Box<str>, NodeInfo>,
+    /// By node: how many ended pods were replaced in a row, and when the last.
+    replaced: HashMap<Key, HashMap<String, (u32, Duration)>>,
+}
 
 impl Controller for DaemonSets {
     fn name(&self) -> &'static str {
         "daemon-set-controller"
+    }
+    fn source(&self) -> &'static str {
+        "daemonset-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::DAEMON_SETS, res::PODS, res::NODES, res::REVISIONS]
     }
 
     fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        match change.of {
-            res::DAEMON_SETS => wake(Key::of(res::DAEMON_SETS, change.object)),
-            res::NODES => {
-                let matters = |node: &Object| {
-                    (node.header.labels.clone(), node.field("spec.taints"), node.field("spec.unschedulable"))
-                };
-                let news = change.old.is_none_or(|old| matters(old) != matters(change.object));
-                if news || change.kind == ChangeKind::Gone {
-                    world.all(res::DAEMON_SETS).for_each(|set| wake(Key::of(res::DAEMON_SETS, set)));
-                }
-            }
-            res::REVISIONS => revisions::wake_owner(change, res::DAEMON_SETS, "DaemonSet", wake),
-            _ => wake_controllers(world, change, res::DAEMON_SETS, wake, |set| {
-                convert::selector(set.field("spec.selector").as_ref())
-            }),
+        let (new, old) = (change.object, change.old.filter(|_| change.kind != ChangeKind::Gone));
+        if change.of == res::DAEMON_SETS
+            && old.is_none_or(|old| old.header.generation != new.header.generation)
+        {
+            self.replaced.remove(&Key::of(change.of, new));
+        }
+        if world.count(res::DAEMON_SETS) == 0 {
+            self.nodes = HashMap::new();
+        } else if change.of != res::NODES {
+            owners::wake(world, change, res::DAEMON_SETS, wake);
+        } else if old.is_none_or(|old| {
+            old.header.labels != new.header.labels || old.field("spec") != new.field("spec")
+        }) {
+            self.nodes.remove(&new.header.name);
+            world.all(res::DAEMON_SETS).for_each(|set| wake(Key::of(res::DAEMON_SETS, set)));
         }
     }
 
     fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(object) = world.at(key) else { return Plan::nothing() };
-        let resource = world.catalog().get(res::DAEMON_SETS);
-        let Some(document) = convert::document(resource, object) else { return Plan::nothing() };
-        let Some(selector) =
-            convert::selector(document.get("spec.selector")).filter(|one| !one.is_everything())
-        else {
-            return Plan::nothing();
-        };
-        let mut plan = Plan::nothing();
-        let pods = claim(world, res::DAEMON_SETS, object, &selector, &mut plan);
-        if !plan.is_nothing() || world.is_deleting(object) {
-            return plan;
+        self.plan_pods(world, key, now).unwrap_or_else(|first| first)
+    }
+}
+
+impl DaemonSets {
+    /// `Err` is what has to be done before there can be a plan for pods.
+    fn plan_pods(&mut self, world: &World, key: &Key, now: Now) -> Result<Plan, Plan> {
+        let (object, set) =
+            convert::open(world, key).filter(|(set, _)| !world.is_deleting(set)).ok_or_else(Plan::nothing)?;
+        let pods = Pod::all(world, owners::claim(world, (key.of, object), res::PODS, |_| true, now)?);
+        let history = History::of(world, (key.of, object), &set, now)?;
+        let template = template(world, object, &set, &history.newest.label);
+        let asks = template.view().map(|pod| PodInfo::of(&pod)).map_err(|_| Plan::nothing())?;
+        let min_ready = set.get_i64("spec.minReadySeconds").unwrap_or(0);
+        let (mut plan, mut steps) = (Plan::nothing(), Steps::default());
+        let mut by_node: BTreeMap<Arc<str>, Vec<Daemon<'_>>> = BTreeMap::new();
+        for &pod in &pods {
+            let node = target(world, pod.object);
+            if pod.state.is_over() && !pod.deleting && self.may_replace(key, &node, now, &mut plan) {
+                plan.push(Action::Event(
+                    convert::regarding(&world.catalog().get(key.of).gvk, object),
+                    ended(key, pod, &node),
+                ));
+                steps.deletes.push(pod);
+            }
+            let available = pod.is_active() && pod.state.is_available(min_ready, now, &mut plan);
+            let is_new = pod.object.header.labels.get(HASH) == Some(&history.newest.label);
+            by_node.entry(node).or_default().push(Daemon { pod, available, is_new });
         }
-        let template = document.get("spec.template").cloned().unwrap_or(json!({}));
-        let history = revisions::of(world, object);
-        let current = match revisions::current(world, res::DAEMON_SETS, object, &template, &history) {
-            Ok(current) => current.label().to_owned(),
-            Err(action) => return Plan::of(vec![action]),
-        };
-        let mut by_node: BTreeMap<String, Vec<Daemon<'_>>> = BTreeMap::new();
-        for pod in pods {
-            let daemon = Daemon { pod, view: PodView::of(pod), deleting: world.is_deleting(pod) };
-            by_node.entry(daemon.node()).or_default().push(daemon);
+        let (mut places, mut misplaced) = (Vec::new(), 0);
+        for node in world.all(res::NODES) {
+            let mut daemons = by_node.remove(&*node.header.name).unwrap_or_default();
+            let is_vacant = daemons.is_empty();
+            daemons.retain(|daemon| daemon.pod.is_active());
+            // The oldest stays, and one that serves before one that doesn't.
+            daemons.sort_by_key(|one| (!one.available, !one.pod.state.bound, one.pod.object.header.created));
+            let (should_run, may_stay) = self.allowed(&asks, node);
+            if should_run {
+                places.push(Place { node: &node.header.name, daemons, is_vacant });
+            } else {
+                misplaced += usize::from(!daemons.is_empty());
+                steps.deletes.extend(daemons.iter().filter(|_| !may_stay).map(|daemon| daemon.pod));
+            }
         }
-        let mut round = Round {
-            world,
-            object,
-            document,
-            template,
-            current,
-            by_node,
-            now,
-            plan,
-            counts: Counts::default(),
-        };
-        round.run();
-        let limit = round.document.get_i64("spec.revisionHistoryLimit").unwrap_or(10);
-        let mut used: Vec<String> = round.by_node.values().flatten().filter_map(Daemon::hash).collect();
-        used.push(round.current.clone());
-        let used: Vec<&str> = used.iter().map(String::as_str).collect();
-        round.plan.actions.extend(revisions::surplus(world, &history, &used, limit));
-        round.plan
+        // Of nodes that are gone. Bound ones are the pod collector's, once the node has been away for long enough.
+        let homeless = by_node.values().flatten().map(|daemon| daemon.pod);
+        steps.deletes.extend(homeless.filter(|pod| pod.is_active() && !pod.state.bound));
+        steps.converge(&places, Strategy::of(&set, places.len()));
+        steps.deletes.truncate(BURST);
+
+        plan.actions.extend(convert::write_status(world, key.of, &set, status(&set, &places, misplaced)));
+        let creates = steps.creates.iter().take(pods::burst(object)).map(|node| {
+            let mut pod = template.clone();
+            let name = json!({"key": "metadata.name", "operator": "In", "values": [node]});
+            pod.set(REQUIRED, json!({"nodeSelectorTerms": [{"matchFields": [name]}]}));
+            pod
+        });
+        plan.actions.extend(pods::resize(world, (key.of, object), creates.collect(), &steps.deletes));
+        plan.each(history.surplus(world, &set, &pods, ""));
+        Ok(plan)
+    }
+
+    fn may_replace(&mut self, key: &Key, node: &str, now: Now, plan: &mut Plan) -> bool {
+        let nodes = self.replaced.entry(key.clone()).or_default();
+        let (times, last) = nodes.entry(node.to_owned()).or_default();
+        let (wait, since) = (REPLACE.after(*times), now.mono.saturating_sub(*last));
+        if since < wait {
+            plan.again(wait - since);
+            return false;
+        }
+        *times = if since > 2 * REPLACE.most { 1 } else { times.saturating_add(1) };
+        *last = now.mono;
+        nodes.retain(|_, (_, last)| now.mono.saturating_sub(*last) <= 2 * REPLACE.most);
+        true
+    }
+
+    /// Whether a daemon should run on the node, and whether one that is there may stay.
+    fn allowed(&mut self, asks: &PodInfo, node: &Object) -> (bool, bool) {
+        let name = &node.header.name;
+        if !self.nodes.contains_key(name) {
+            let Ok(mut document) = node.to_document() else { return (false, true) };
+            document.clear_status();
+            let Ok(view) = document.view() else { return (false, true) };
+            self.nodes.insert(name.clone(), NodeInfo::of(&view));
+        }
+        let admission = admits(asks, &self.nodes[name]);
+        let wanted = admission.selected && (asks.node.is_empty() || *asks.node == **name);
+        (wanted && admission.may_start, wanted && admission.may_stay)
     }
 }
 
 struct Daemon<'a> {
-    pod: &'a Arc<Object>,
-    view: PodView,
-    deleting: bool,
+    pod: Pod<'a>,
+    available: bool,
+    is_new: bool,
 }
 
-impl Daemon<'_> {
-    fn node(&self) -> String {
-        if !self.view.node().is_empty() {
-            return self.view.node().to_owned();
+/// A node that should run the daemon.
+struct Place<'a> {
+    node: &'a str,
+    /// The active ones, the best first.
+    daemons: Vec<Daemon<'a>>,
+    /// Not even a predecessor is left that could hold ports and files of the node.
+    is_vacant: bool,
+}
+
+/// With the number of nodes that may be in the middle of their update.
+#[derive(Clone, Copy)]
+enum Strategy {
+    OnDelete,
+    Replace(usize),
+    Surge(usize),
+}
+
+impl Strategy {
+    fn of(set: &Document, nodes: usize) -> Strategy {
+        let most = |field: &str| {
+            let value = set.get(&format!("spec.updateStrategy.rollingUpdate.{field}"));
+            convert::int_or_percent(value, nodes as i64, true)
+                .and_then(|most| usize::try_from(most).ok())
+                .unwrap_or(0)
+        };
+        match (set.get_str("spec.updateStrategy.type"), most("maxSurge")) {
+            (Some("OnDelete"), _) => Strategy::OnDelete,
+            (_, 0) => Strategy::Replace(most("maxUnavailable").max(1)),
+            (_, surge) => Strategy::Surge(surge),
         }
-        let required =
-            "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
-        let terms = self.pod.field(required).unwrap_or_default();
-        terms[0]["matchFields"][0]["values"][0].as_str().unwrap_or_default().to_owned()
-    }
-    fn hash(&self) -> Option<String> {
-        self.pod.header.labels.get(HASH).map(str::to_owned)
     }
 }
 
 #[derive(Default)]
-struct Counts {
-    desired: i64,
-    current: i64,
-    misplaced: i64,
-    ready: i64,
-    updated: i64,
-    available: i64,
+struct Steps<'a> {
+    creates: Vec<&'a str>,
+    deletes: Vec<Pod<'a>>,
 }
 
-struct Round<'a> {
-    world: &'a World,
-    object: &'a Arc<Object>,
-    document: Document,
-    template: Value,
-    current: String,
-    by_node: BTreeMap<String, Vec<Daemon<'a>>>,
-    now: Now,
-    plan: Plan,
-    counts: Counts,
-}
-
-impl Round<'_> {
-    fn run(&mut self) {
-        let gvk = &self.world.catalog().get(res::DAEMON_SETS).gvk;
-        let asks = daemon_info(&from_template(Some(&self.template), gvk, self.object));
-        let min_ready = self.document.get_i64("spec.minReadySeconds").unwrap_or(0);
-        let (mut creates, mut deletes) = (Vec::new(), Vec::new());
-        let mut events = Vec::new();
-        let mut old: Vec<(&Arc<Object>, bool)> = Vec::new();
-        let pods = &self.world.catalog().get(res::PODS).gvr;
-        for node in self.world.all(res::NODES) {
-            let name = node.header.name.to_string();
-            let (should_run, may_stay) = allowed(&asks, node);
-            let empty = Vec::new();
-            let here = self.by_node.get(&name).unwrap_or(&empty);
-            let mut living: Vec<&Daemon<'_>> = Vec::new();
-            for daemon in here.iter().filter(|daemon| !daemon.deleting) {
-                if daemon.view.is_over() {
-                    deletes.push(convert::deletion(self.world, res::PODS, daemon.pod));
-                    if daemon.view.phase() == "Failed" {
-                        let message = format!(
-                            "Found failed daemon pod {}/{} on node {name}, will try to kill it",
-                            self.document.namespace(),
-                            daemon.pod.header.name
-                        );
-                        events.push(EventText::warning("FailedDaemonPod", message));
-                    }
-                } else {
-                    living.push(daemon);
-                }
-            }
-            // The oldest stays, and one that serves before one that doesn't.
-            living.sort_by_key(|daemon| {
-                (!daemon.view.is_ready(), daemon.pod.header.created, daemon.pod.header.uid)
-            });
-            if !should_run {
-                self.counts.misplaced += i64::from(!living.is_empty());
-                if !may_stay {
-                    deletes
-                        .extend(living.iter().map(|one| convert::deletion(self.world, res::PODS, one.pod)));
-                }
-                continue;
-            }
-            self.counts.desired += 1;
-            let surplus = living.iter().skip(1);
-            deletes.extend(surplus.map(|one| convert::deletion(self.world, res::PODS, one.pod)));
-            let Some(daemon) = living.first() else {
-                // Its predecessor may still hold ports and files of the node.
-                if here.iter().all(|daemon| !daemon.deleting) {
-                    let namespace = Some(self.document.namespace().to_owned());
-                    creates.push((pods.clone(), namespace, self.make_pod(&name)));
-                }
+impl<'a> Steps<'a> {
+    fn converge(&mut self, places: &[Place<'a>], strategy: Strategy) {
+        // Old pods that serve, and how many nodes are in the middle of their update.
+        let (mut serving, mut under_way) = (Vec::new(), 0);
+        let surges = matches!(strategy, Strategy::Surge(_));
+        for place in places {
+            let Some((best, rest)) = place.daemons.split_first() else {
+                self.creates.extend(place.is_vacant.then_some(place.node));
+                under_way += usize::from(!surges);
                 continue;
             };
-            self.counts.current += 1;
-            self.counts.ready += i64::from(daemon.view.is_ready());
-            let available = match daemon.view.available(min_ready, self.now.wall) {
-                Ok(()) => true,
-                Err(left) => {
-                    if let Some(left) = left {
-                        self.plan.again(Duration::from_secs(left.max(1).unsigned_abs()));
-                    }
-                    false
+            let other = rest.iter().position(|one| surges && one.is_new != best.is_new);
+            let surplus = rest.iter().enumerate().filter(|(at, _)| Some(*at) != other);
+            self.deletes.extend(surplus.map(|(_, one)| one.pod));
+            under_way += usize::from(!surges && !best.available);
+            if let Some(at) = other {
+                let (old, new) = if best.is_new { (&rest[at], best) } else { (best, &rest[at]) };
+                if new.available || !old.pod.state.ready {
+                    self.deletes.push(old.pod);
                 }
-            };
-            self.counts.available += i64::from(available);
-            if daemon.hash().as_deref() == Some(&*self.current) {
-                self.counts.updated += 1;
-            } else {
-                old.push((daemon.pod, available));
-            }
-        }
-        for (name, daemons) in &self.by_node {
-            if self.world.get(res::NODES, "", name).is_none() {
-                let living =
-                    daemons.iter().filter(|daemon| !daemon.deleting && daemon.view.node().is_empty());
-                // Bound ones are the pod collector's, once the node has been away for long enough.
-                deletes.extend(living.map(|daemon| convert::deletion(self.world, res::PODS, daemon.pod)));
-            }
-        }
-        let about = convert::regarding(gvk, self.object);
-        if creates.is_empty() && deletes.is_empty() {
-            deletes = self.replace(old);
-        }
-        self.plan.actions.extend(events.into_iter().map(|text| Action::Event(about.clone(), text)));
-        if !creates.is_empty() || !deletes.is_empty() {
-            self.plan.push(Action::Spread(Spread {
-                regarding: Some(about),
-                creates,
-                deletes,
-                created: ("SuccessfulCreate", "Created pod: "),
-                create_failed: ("FailedCreate", "Error creating: "),
-                deleted: ("SuccessfulDelete", "Deleted pod: "),
-                delete_failed: ("FailedDelete", "Error deleting: "),
-            }));
-        }
-        self.report();
-    }
-
-    /// Old pods that may go now: those that serve nobody, then as many others as may be missing.
-    fn replace(&self, old: Vec<(&Arc<Object>, bool)>) -> Vec<api_reconcile::Deletion> {
-        if self.document.get_str("spec.updateStrategy.type") == Some("OnDelete") {
-            return Vec::new();
-        }
-        let of = |field: &str| {
-            let value = self.document.get(&format!("spec.updateStrategy.rollingUpdate.{field}"));
-            convert::int_or_percent(value, self.counts.desired, true)
-        };
-        let most = of("maxUnavailable").unwrap_or(1).max(of("maxSurge").unwrap_or(0)).max(1);
-        let missing = self.counts.desired - self.counts.available;
-        let mut budget = (most - missing).max(0);
-        let mut goners = Vec::new();
-        for (pod, available) in old {
-            if available {
-                if budget == 0 {
-                    continue;
+                under_way += 1;
+            } else if surges && !rest.is_empty() {
+                // The template has changed again: the last surge goes before the next comes.
+                under_way += 1;
+            } else if !best.is_new {
+                match strategy {
+                    Strategy::OnDelete => {}
+                    _ if best.available => serving.push((place.node, best.pod)),
+                    Strategy::Replace(_) => self.deletes.push(best.pod),
+                    Strategy::Surge(_) => self.creates.push(place.node),
                 }
-                budget -= 1;
             }
-            goners.push(convert::deletion(self.world, res::PODS, pod));
         }
-        goners
-    }
-
-    fn make_pod(&self, node: &str) -> Document {
-        let gvk = &self.world.catalog().get(res::DAEMON_SETS).gvk;
-        let mut pod = from_template(Some(&self.template), gvk, self.object);
-        let labels = pod.object_mut("metadata.labels");
-        labels.insert(HASH.to_owned(), json!(self.current));
-        labels.insert("pod-template-generation".to_owned(), json!(self.object.header.generation.to_string()));
-        let terms = json!({"nodeSelectorTerms": [
-            {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}]});
-        pod.set("spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution", terms);
-        let tolerations = tolerations(&pod);
-        pod.set("spec.tolerations", tolerations);
-        pod
-    }
-
-    fn report(&mut self) {
-        let mut status = self.document.get("status").cloned().unwrap_or(json!({}));
-        let before = status.clone();
-        let counts = &self.counts;
-        set_count(&mut status, "desiredNumberScheduled", counts.desired, true);
-        set_count(&mut status, "currentNumberScheduled", counts.current, true);
-        set_count(&mut status, "numberMisscheduled", counts.misplaced, true);
-        set_count(&mut status, "numberReady", counts.ready, true);
-        set_count(&mut status, "updatedNumberScheduled", counts.updated, false);
-        set_count(&mut status, "numberAvailable", counts.available, false);
-        set_count(&mut status, "numberUnavailable", counts.desired - counts.available, false);
-        set_count(&mut status, "observedGeneration", self.object.header.generation, false);
-        if status != before {
-            let mut written = self.document.clone();
-            written.set("status", status);
-            let of = self.world.catalog().get(res::DAEMON_SETS).gvr.clone();
-            self.plan.push(Action::Update { of, subresource: Some("status"), object: written });
+        let next = |most: usize| serving.iter().take(most.saturating_sub(under_way));
+        match strategy {
+            Strategy::OnDelete => {}
+            Strategy::Replace(most) => self.deletes.extend(next(most).map(|(_, pod)| *pod)),
+            Strategy::Surge(most) => self.creates.extend(next(most).map(|(node, _)| *node)),
         }
     }
 }
 
-/// What a daemon bears beyond what its template says: it is there to look after ailing nodes.
-fn tolerations(pod: &Document) -> Vec<Value> {
+fn status(set: &Document, places: &[Place<'_>], misplaced: usize) -> Value {
+    let count = |is: fn(&Daemon<'_>) -> bool| {
+        places.iter().filter(|place| place.daemons.first().is_some_and(is)).count() as i64
+    };
+    let (desired, available) = (places.len() as i64, count(|one| one.available));
+    let mut status = set.status().cloned().unwrap_or(json!({}));
+    set_count(&mut status, "desiredNumberScheduled", desired, true);
+    set_count(&mut status, "currentNumberScheduled", count(|_| true), true);
+    set_count(&mut status, "numberMisscheduled", misplaced as i64, true);
+    set_count(&mut status, "numberReady", count(|one| one.pod.state.ready), true);
+    set_count(&mut status, "updatedNumberScheduled", count(|one| one.is_new), false);
+    set_count(&mut status, "numberAvailable", available, false);
+    set_count(&mut status, "numberUnavailable", desired - available, false);
+    set_count(&mut status, "observedGeneration", set.generation(), false);
+    status
+}
+
+/// The node a pod is bound or pinned to.
+fn target(world: &World, pod: &Object) -> Arc<str> {
+    world.node_of(pod).cloned().unwrap_or_else(|| {
+        let required = pod.field(REQUIRED).unwrap_or_default();
+        required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0].as_str().unwrap_or_default().into()
+    })
+}
+
+fn ended(set: &Key, pod: Pod<'_>, node: &str) -> EventText {
+    let which = format!("daemon pod {}/{} on node {node}", set.namespace, pod.object.header.name);
+    match pod.state.phase {
+        Phase::Failed => {
+            EventText::warning("FailedDaemonPod", format!("Found failed {which}, will try to kill it"))
+        }
+        _ => {
+            EventText::normal("SucceededDaemonPod", format!("Found succeeded {which}, will try to delete it"))
+        }
+    }
+}
+
+/// The pod, but for its node. It bears more than its template says: it is there to look after ailing nodes.
+fn template(world: &World, object: &Object, set: &Document, hash: &str) -> Document {
+    let mut pod =
+        pods::from_template(set.get("spec.template"), &world.catalog().get(res::DAEMON_SETS).gvk, object);
+    let labels = pod.object_mut("metadata.labels");
+    labels.insert(HASH.to_owned(), json!(hash));
+    if let Some(generation) = set.annotation("deprecated.daemonset.template.generation") {
+        labels.insert("pod-template-generation".to_owned(), json!(generation));
+    }
     let mut tolerations = pod.get_array("spec.tolerations").to_vec();
     let mut bear = |key: &str, effect: &str| {
         let one = json!({"key": format!("node.kubernetes.io/{key}"), "operator": "Exists", "effect": effect});
-        if !tolerations.contains(&one) {
-            tolerations.push(one);
-        }
+        tolerations.retain(|own| ["key", "operator", "effect"].iter().any(|field| own[field] != one[field]));
+        tolerations.push(one);
     };
     bear("not-ready", "NoExecute");
     bear("unreachable", "NoExecute");
@@ -316,21 +302,9 @@ fn tolerations(pod: &Document) -> Vec<Value> {
     if pod.get("spec.hostNetwork") == Some(&Value::Bool(true)) {
         bear("network-unavailable", "NoSchedule");
     }
-    tolerations
-}
-
-fn daemon_info(pod: &Document) -> PodInfo {
-    let mut pod = pod.clone();
-    let tolerations = tolerations(&pod);
     pod.set("spec.tolerations", tolerations);
-    pod.view().map(|pod| PodInfo::of(&pod)).unwrap_or_default()
+    pod
 }
 
-/// Whether a daemon should run on the node, and whether one that is there may stay.
-fn allowed(asks: &PodInfo, node: &Arc<Object>) -> (bool, bool) {
-    let Ok(document) = node.to_document() else { return (false, true) };
-    let Ok(node) = document.view() else { return (false, true) };
-    let admission = admits(asks, &NodeInfo::of(&node));
-    let wanted = admission.selected && (asks.node.is_empty() || asks.node == document.name());
-    (wanted && admission.may_start, wanted && admission.may_stay)
-}
+#[cfg(test)]
+mod tests;

@@ -5,6 +5,7 @@
 //! since its own writes wake it. The arithmetic is in `rollout`, what is read of a ReplicaSet in `sets`, what
 //! is reported in `status`.
 
+mod rollback;
 mod rollout;
 mod sets;
 mod status;
@@ -13,18 +14,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Document, LabelSelector, Object, Status};
-use api_reconcile::{Action, EventText, Plan};
+use api_machinery::{Document, Object, Status};
+use api_reconcile::{Action, EventText, Plan, Regarding};
 use serde_json::{Value, json};
 
 use crate::catalog::{ResourceId, res};
 use crate::controller::{Change, ChangeKind, Controller, Key, Now};
 use crate::convert;
-use crate::runner::is_namespace_terminating;
+use crate::runner::is_refusal;
 use crate::world::World;
 
-use super::hash;
-use super::pods::PodView;
+use super::pods::{MOMENT, is_brand_new};
+use super::{hash, owners};
 use rollout::{Limits, Size};
 use sets::{HASH_LABEL, REVISION, Set};
 
@@ -46,14 +47,9 @@ impl Controller for Deployments {
 
     fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
         match change.of {
-            res::DEPLOYMENTS => wake(Key::of(res::DEPLOYMENTS, change.object)),
-            res::REPLICA_SETS => {
-                super::replicas::wake_controllers(world, change, res::DEPLOYMENTS, wake, |deployment| {
-                    convert::selector(deployment.field("spec.selector").as_ref())
-                });
-            }
+            res::DEPLOYMENTS | res::REPLICA_SETS => owners::wake(world, change, res::DEPLOYMENTS, wake),
             // Only a Recreate rollout waits for pods to be gone.
-            res::PODS if change.kind == ChangeKind::Gone => {
+            res::PODS if change.kind == ChangeKind::Gone || world.state(change.object).is_over() => {
                 let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
                 let set = change.object.controller().and_then(|owner| world.owner(namespace, owner));
                 if let Some(owner) = set.and_then(|set| set.controller())
@@ -67,26 +63,20 @@ impl Controller for Deployments {
     }
 
     fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(object) = world.at(key) else {
+        let Some((object, document)) = convert::open(world, key) else {
             self.failures.remove(key);
             return Plan::nothing();
         };
-        let resource = world.catalog().get(res::DEPLOYMENTS);
-        let selector = convert::selector(object.field("spec.selector").as_ref());
-        let (Some(document), Some(selector)) = (convert::document(resource, object), selector) else {
-            return Plan::nothing();
-        };
-        if selector.is_everything() {
-            let text = EventText::warning(
-                "SelectingAll",
-                "This deployment is selecting all pods. A non-empty selector is required.",
-            );
-            return Plan::of(vec![Action::Event(convert::regarding(&resource.gvk, object), text)]);
-        }
-        let mut plan = Plan::nothing();
-        let sets = claim(world, object, &selector, &mut plan);
-        let mut round =
-            Round { world, object, document, sets, now, plan, failure: self.failures.get(key).cloned() };
+        let mut sets: Vec<Set> =
+            match owners::claim(world, (key.of, object), res::REPLICA_SETS, |_| true, now) {
+                Ok(claimed) => claimed.into_iter().filter_map(|set| Set::read(world, set)).collect(),
+                Err(first) => return first,
+            };
+        sets.sort_by_key(|set| set.created);
+        let template = document.get("spec.template").unwrap_or(&Value::Null);
+        let new = sets.iter().position(|set| set.has_template(template));
+        let failure = self.failures.get(key).cloned();
+        let mut round = Round { world, object, document, sets, new, now, plan: Plan::nothing(), failure };
         round.run();
         if round.new_set().is_some() {
             self.failures.remove(key);
@@ -95,48 +85,10 @@ impl Controller for Deployments {
     }
 
     fn failed(&mut self, key: &Key, status: &Status) {
-        if !status.is_conflict() && !is_namespace_terminating(status) {
-            self.failures.insert(key.clone(), status.message.clone());
+        if is_refusal(status) {
+            self.failures.entry(key.clone()).or_insert_with(|| status.message.clone());
         }
     }
-}
-
-/// The ReplicaSets the deployment controls; those it matches and nobody controls it adopts.
-fn claim(world: &World, owner: &Arc<Object>, selector: &LabelSelector, plan: &mut Plan) -> Vec<Set> {
-    let namespace = owner.header.namespace.as_deref().unwrap_or_default();
-    let uid = owner.header.uid.to_string();
-    let gvr = &world.catalog().get(res::REPLICA_SETS).gvr;
-    let gvk = &world.catalog().get(res::DEPLOYMENTS).gvk;
-    let mut sets = Vec::new();
-    let owners_patch = |set: &Object, owners: Vec<Value>| Action::Patch {
-        of: gvr.clone(),
-        subresource: None,
-        namespace: Some(namespace.to_owned()),
-        name: set.header.name.to_string(),
-        kind: api_reconcile::PatchKind::Merge,
-        patch: json!({"metadata": {"uid": set.header.uid.to_string(),
-            "resourceVersion": set.header.revision.to_string(), "ownerReferences": owners}}),
-    };
-    for object in world.controlled_by(res::REPLICA_SETS, &owner.header.uid) {
-        if selector.matches(&object.header.labels) {
-            sets.extend(Set::read(world, object));
-        } else if !world.is_deleting(owner) {
-            let rest =
-                object.header.owners.iter().filter(|one| one.uid != uid).map(|one| json!(one)).collect();
-            plan.push(owners_patch(object, rest));
-        }
-    }
-    if !world.is_deleting(owner) {
-        for object in world.select(res::REPLICA_SETS, namespace, selector) {
-            if object.controller().is_none() && !world.is_deleting(object) {
-                let mut owners: Vec<Value> = object.header.owners.iter().map(|one| json!(one)).collect();
-                owners.push(convert::controller_reference(gvk, owner));
-                plan.push(owners_patch(object, owners));
-            }
-        }
-    }
-    sets.sort_by(|a, b| (a.created, &a.name).cmp(&(b.created, &b.name)));
-    sets
 }
 
 struct Round<'a> {
@@ -145,6 +97,8 @@ struct Round<'a> {
     document: Document,
     /// Oldest first.
     sets: Vec<Set>,
+    /// Which of them has the template.
+    new: Option<usize>,
     now: Now,
     plan: Plan,
     failure: Option<String>,
@@ -152,10 +106,6 @@ struct Round<'a> {
 
 impl Round<'_> {
     fn run(&mut self) {
-        // Adoption changes what there is to count: first that, then another round.
-        if !self.plan.is_nothing() {
-            return;
-        }
         if self.world.is_deleting(self.object) {
             self.report(false);
             return;
@@ -163,12 +113,25 @@ impl Round<'_> {
         if self.mark_paused() {
             return;
         }
+        if !self.is_paused() && self.roll_back() {
+            return;
+        }
+        if self.keep_revision() {
+            return;
+        }
         if self.is_paused() || self.is_scaling() {
-            if self.keep_revision() {
-                return;
-            }
             self.scale();
+            if self.is_paused() && self.plan.is_nothing() {
+                self.clean_up();
+            }
             self.report(false);
+            return;
+        }
+        // The limits are about pods, and a set's counts say nothing of those until it has seen its last change.
+        if !self.sets.iter().all(Set::is_observed) {
+            if self.new.is_some() {
+                self.report(true);
+            }
             return;
         }
         if self.document.get_str("spec.strategy.type") == Some("Recreate") {
@@ -179,7 +142,7 @@ impl Round<'_> {
     }
 
     fn roll(&mut self) {
-        if self.keep_revision() || self.make_new_set() {
+        if self.make_new_set() {
             return;
         }
         let (new, old) = self.sizes();
@@ -197,9 +160,6 @@ impl Round<'_> {
     }
 
     fn recreate(&mut self) {
-        if self.keep_revision() {
-            return;
-        }
         let old: Vec<(String, i64)> =
             self.old_sets().filter(|set| set.replicas > 0).map(|set| (set.name.clone(), 0)).collect();
         if !old.is_empty() {
@@ -243,8 +203,7 @@ impl Round<'_> {
         self.document.get("spec.template").cloned().unwrap_or(json!({}))
     }
     fn new_set(&self) -> Option<&Set> {
-        let template = self.template();
-        self.sets.iter().find(|set| set.has_template(&template))
+        self.sets.get(self.new?)
     }
     fn old_sets(&self) -> impl Iterator<Item = &Set> {
         let new = self.new_set().map(|set| set.name.clone());
@@ -268,7 +227,7 @@ impl Round<'_> {
     fn old_pods_run(&self) -> bool {
         self.old_sets().any(|set| {
             let pods = self.world.controlled_by(res::PODS, &set.uid);
-            pods.into_iter().any(|pod| !PodView::of(pod).is_over())
+            pods.into_iter().any(|pod| !self.world.state(pod).is_over())
         })
     }
 
@@ -279,8 +238,7 @@ impl Round<'_> {
         if !status::has_deadline(&self.document) {
             return false;
         }
-        let mut conditions = self.document.get_array("status.conditions").to_vec();
-        let known = convert::condition(&conditions, "Progressing");
+        let known = convert::condition(self.document.get_array("status.conditions"), "Progressing");
         let reason = known.and_then(|known| known["reason"].as_str()).unwrap_or_default();
         if reason == "ProgressDeadlineExceeded" {
             return false;
@@ -291,16 +249,7 @@ impl Round<'_> {
             (false, "DeploymentPaused") => ("DeploymentResumed", "Deployment is resumed"),
             (false, _) => return false,
         };
-        convert::set_condition(
-            &mut conditions,
-            "Progressing",
-            "Unknown",
-            reason,
-            message,
-            self.now.wall,
-            true,
-        );
-        self.document.set("status.conditions", conditions);
+        self.progress("Unknown", reason, message);
         self.write_status();
         true
     }
@@ -322,7 +271,11 @@ impl Round<'_> {
             return true;
         }
         let revision = new.revision();
-        let changed = self.note_revision(revision);
+        let found = format!("Found new replica set {:?}", new.name);
+        let is_unsaid =
+            convert::condition(self.document.get_array("status.conditions"), "Progressing").is_none();
+        let changed =
+            self.note_revision(revision) | (is_unsaid && self.progress("True", "FoundNewReplicaSet", &found));
         if changed {
             self.write_status();
         }
@@ -344,31 +297,28 @@ impl Round<'_> {
         if self.new_set().is_some() {
             return false;
         }
-        if let Some(message) = self.failure.take() {
-            let mut conditions = self.document.get_array("status.conditions").to_vec();
-            let reason = "ReplicaSetCreateError";
-            if status::has_deadline(&self.document)
-                && convert::set_condition(
-                    &mut conditions,
-                    "Progressing",
-                    "False",
-                    reason,
-                    &message,
-                    self.now.wall,
-                    true,
-                )
-            {
-                self.document.set("status.conditions", conditions);
-                self.write_status();
-            }
-        }
         let collisions = self.document.get_i64("status.collisionCount");
         let mut template = self.template();
         let hash = hash::template(&template, collisions);
-        let name = format!("{}-{hash}", self.document.name());
+        let name = format!("{:.room$}-{hash}", self.document.name(), room = 252 - hash.len());
         // Its name is taken by a ReplicaSet with another template or owner: hash again.
-        if self.world.get(res::REPLICA_SETS, self.document.namespace(), &name).is_some() {
-            self.document.set("status.collisionCount", collisions.unwrap_or(0) + 1);
+        if let Some(taken) = self.world.get(res::REPLICA_SETS, self.document.namespace(), &name) {
+            // A webhook may be rewriting each one we make.
+            if is_brand_new(taken, self.now) {
+                self.plan.again(MOMENT);
+            } else {
+                self.document.set("status.collisionCount", collisions.unwrap_or(0) + 1);
+                self.write_status();
+            }
+            return true;
+        }
+        let refused = EventText::warning(
+            "ReplicaSetCreateError",
+            format!("Failed to create new replica set {name:?}: "),
+        );
+        if let Some(why) = self.failure.take()
+            && self.progress("False", refused.reason, &format!("{}{why}", refused.message))
+        {
             self.write_status();
             return true;
         }
@@ -400,29 +350,16 @@ impl Round<'_> {
         let Some(mut set) = Document::from_value(value) else { return true };
         sets::annotate(&self.document, &mut set, last + 1, false);
         sets::note_size(&mut set, self.replicas(), limits.most());
-        let of = self.world.catalog().get(res::REPLICA_SETS).gvr.clone();
-        let namespace = Some(self.document.namespace().to_owned());
-        self.plan.push(Action::Create { of, namespace, object: set });
+        self.plan.push(convert::create(self.world, res::REPLICA_SETS, set).reported(
+            &self.about(),
+            None,
+            refused,
+        ));
         if replicas > 0 {
             self.say_scaled(&name, 0, replicas);
         }
-        let mut changed = self.note_revision(last + 1);
-        if status::has_deadline(&self.document) {
-            let mut conditions = self.document.get_array("status.conditions").to_vec();
-            let message = format!("Created new replica set {name:?}");
-            convert::set_condition(
-                &mut conditions,
-                "Progressing",
-                "True",
-                "NewReplicaSetCreated",
-                &message,
-                self.now.wall,
-                true,
-            );
-            self.document.set("status.conditions", conditions);
-            changed = true;
-        }
-        if changed {
+        let created = format!("Created new replica set {name:?}");
+        if self.note_revision(last + 1) | self.progress("True", "NewReplicaSetCreated", &created) {
             self.write_status();
         }
         true
@@ -469,9 +406,7 @@ impl Round<'_> {
     fn say_scaled(&mut self, name: &str, from: i64, to: i64) {
         let direction = if to > from { "up" } else { "down" };
         let message = format!("Scaled {direction} replica set {name} from {from} to {to}");
-        let gvk = &self.world.catalog().get(res::DEPLOYMENTS).gvk;
-        let regarding = convert::regarding(gvk, self.object);
-        self.plan.push(Action::Event(regarding, EventText::normal("ScalingReplicaSet", message)));
+        self.plan.push(Action::Event(self.about(), EventText::normal("ScalingReplicaSet", message)));
     }
 
     /// Old ReplicaSets beyond the history limit go.
@@ -504,6 +439,29 @@ impl Round<'_> {
         }
     }
 
+    /// Sets the condition Progressing, which only a deployment with a deadline has. True when that is news.
+    fn progress(&mut self, state: &str, reason: &str, message: &str) -> bool {
+        let mut conditions = self.document.get_array("status.conditions").to_vec();
+        let changed = status::has_deadline(&self.document)
+            && convert::set_condition(
+                &mut conditions,
+                "Progressing",
+                state,
+                reason,
+                message,
+                self.now.wall,
+                true,
+            );
+        if changed {
+            self.document.set("status.conditions", conditions);
+        }
+        changed
+    }
+
+    fn about(&self) -> Regarding {
+        convert::regarding(&self.world.catalog().get(res::DEPLOYMENTS).gvk, self.object)
+    }
+
     fn write_status(&mut self) {
         let of = self.world.catalog().get(res::DEPLOYMENTS).gvr.clone();
         self.plan.push(Action::Update { of, subresource: Some("status"), object: self.document.clone() });
@@ -520,3 +478,6 @@ fn set_label(value: &mut Value, path: &[&str], hash: &str) {
     }
     at[HASH_LABEL] = json!(hash);
 }
+
+#[cfg(test)]
+mod tests;

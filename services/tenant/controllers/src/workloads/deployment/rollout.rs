@@ -12,6 +12,8 @@ pub(super) struct Size {
     pub name: String,
     pub replicas: i64,
     pub available: i64,
+    /// Pods beyond `replicas` that it has yet to delete.
+    pub surplus: i64,
     pub created: i64,
     /// What the deployment wanted when this was last sized, and the most there could be then.
     pub desired: Option<i64>,
@@ -29,7 +31,7 @@ impl Limits {
     pub fn of(deployment: &Document) -> Limits {
         let replicas = deployment.get_i64("spec.replicas").unwrap_or(1);
         if deployment.get_str("spec.strategy.type") == Some("Recreate") {
-            return Limits { replicas, surge: 0, unavailable: replicas };
+            return Limits { replicas, surge: 0, unavailable: 0 };
         }
         let of = |field: &str, up: bool| {
             let value = deployment.get(&format!("spec.strategy.rollingUpdate.{field}"));
@@ -52,7 +54,7 @@ pub(super) fn new_size(limits: &Limits, new: &Size, old: &[Size]) -> i64 {
     if new.replicas >= limits.replicas {
         return limits.replicas;
     }
-    let total = new.replicas + old.iter().map(|set| set.replicas).sum::<i64>();
+    let total = new.replicas + old.iter().map(|set| set.replicas + set.surplus).sum::<i64>();
     let room = limits.most() - total;
     if room <= 0 {
         return new.replicas;

@@ -16,18 +16,13 @@ use super::rollout::Size;
 
 pub(super) const HASH_LABEL: &str = "pod-template-hash";
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
+pub(super) const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";
 const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 const MOST: &str = "deployment.kubernetes.io/max-replicas";
 /// What a ReplicaSet does not take over from its deployment.
-const NOT_COPIED: &[&str] = &[
-    "kubectl.kubernetes.io/last-applied-configuration",
-    "deprecated.deployment.rollback.to",
-    REVISION,
-    HISTORY,
-    DESIRED,
-    MOST,
-];
+pub(super) const NOT_COPIED: &[&str] =
+    &["kubectl.kubernetes.io/last-applied-configuration", ROLLBACK_TO, REVISION, HISTORY, DESIRED, MOST];
 
 pub(super) struct Set {
     pub name: String,
@@ -63,7 +58,9 @@ impl Set {
         Size {
             name: self.name.clone(),
             replicas: self.replicas,
-            available: self.available,
+            // Its status may still count pods that it has been told to delete.
+            available: self.available.min(self.replicas),
+            surplus: (self.status_replicas - self.replicas).max(0),
             created: self.created.as_second(),
             desired: self.desired(),
             most: self.annotated(MOST),
@@ -93,7 +90,7 @@ impl Set {
         convert::condition(self.document.get_array("status.conditions"), "ReplicaFailure")
     }
     fn annotated(&self, name: &str) -> Option<i64> {
-        self.document.annotation(name)?.parse().ok()
+        self.document.annotation(name)?.parse::<u32>().ok().map(i64::from)
     }
 }
 

@@ -4,8 +4,7 @@ use api_machinery::Document;
 use base_clock::Timestamp;
 use serde_json::{Value, json};
 
-use crate::convert::{condition, seconds_between, set_condition, time};
-use crate::workloads::replicas::set_count;
+use crate::convert::{condition, seconds_between, set_condition, set_count, time};
 
 use super::rollout::Limits;
 use super::sets::Set;

@@ -1,23 +1,29 @@
 //! StatefulSets: pods with names that last, in order.
 //!
-//! Not here: claim retention (claims stay), `maxUnavailable` (one pod at a time).
+//! A round fills the wanted ordinals from below, removes the others from above, and replaces pods of an old template
+//! from above; unless pods are managed in parallel, each step waits for all before it. What becomes of a pod's claims
+//! is in `claims`. Sources: the StatefulSet concept page, KEP-961 (`maxUnavailable`), KEP-3335 (start ordinal).
+
+mod claims;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::ops::Range;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Action, Plan, Spread};
+use api_reconcile::{Action, EventText, Plan, Regarding};
 use serde_json::{Value, json};
 
 use crate::catalog::{ResourceId, res};
-use crate::controller::{Change, Controller, Key, Now};
-use crate::convert;
+use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::convert::{self, set_count};
 use crate::world::World;
 
-use super::pods::{PodView, from_template};
-use super::replicas::{claim, set_count, wake_controllers};
-use super::revisions::{self, HASH, Revision};
+use super::owners;
+use super::pods::{self, BURST, MOMENT, Phase, Pod};
+use super::revisions::{HASH, History, Revision};
+
+const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 #[derive(Default)]
 pub struct StatefulSets;
@@ -31,274 +37,279 @@ impl Controller for StatefulSets {
     }
 
     fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
-        match change.of {
-            res::STATEFUL_SETS => wake(Key::of(res::STATEFUL_SETS, change.object)),
-            res::PODS => wake_controllers(world, change, res::STATEFUL_SETS, wake, |set| {
-                convert::selector(set.field("spec.selector").as_ref())
-            }),
-            res::REVISIONS => revisions::wake_owner(change, res::STATEFUL_SETS, "StatefulSet", wake),
-            _ => {}
+        if change.of != res::CLAIMS {
+            owners::wake(world, change, res::STATEFUL_SETS, wake);
+        }
+        // A set also waits for names to become free, whoever had them.
+        if change.of == res::CLAIMS || (change.of == res::PODS && change.kind == ChangeKind::Gone) {
+            let header = &change.object.header;
+            let stem = header.name.rsplit_once('-').map_or("", |(stem, _)| stem);
+            let sets = world.within(res::STATEFUL_SETS, header.namespace.as_deref().unwrap_or_default());
+            sets.filter(|set| stem.ends_with(&*set.header.name))
+                .for_each(|set| wake(Key::of(res::STATEFUL_SETS, set)));
         }
     }
 
     fn plan(&mut self, world: &World, key: &Key, now: Now) -> Plan {
-        let Some(object) = world.at(key) else { return Plan::nothing() };
-        let resource = world.catalog().get(res::STATEFUL_SETS);
-        let Some(document) = convert::document(resource, object) else { return Plan::nothing() };
-        let Some(selector) =
-            convert::selector(document.get("spec.selector")).filter(|one| !one.is_everything())
-        else {
-            return Plan::nothing();
-        };
-        let mut plan = Plan::nothing();
-        let pods = claim(world, res::STATEFUL_SETS, object, &selector, &mut plan);
-        if !plan.is_nothing() || world.is_deleting(object) {
-            return plan;
-        }
-        let template = document.get("spec.template").cloned().unwrap_or(json!({}));
-        let history = revisions::of(world, object);
-        let update = match revisions::current(world, res::STATEFUL_SETS, object, &template, &history) {
-            Ok(update) => update,
-            Err(action) => return Plan::of(vec![action]),
-        };
-        let named = document.get_str("status.currentRevision").unwrap_or_default();
-        let current = history.iter().find(|revision| revision.name == named).unwrap_or(update);
-        let min_ready = document.get_i64("spec.minReadySeconds").unwrap_or(0);
-        let mut members = BTreeMap::new();
-        for pod in pods {
-            let Some(ordinal) = ordinal(&object.header.name, &pod.header.name) else { continue };
-            let view = PodView::of(pod);
-            let available = view.available(min_ready, now.wall);
-            if let Err(Some(left)) = available {
-                plan.again(Duration::from_secs(left.max(1).unsigned_abs()));
-            }
-            let deleting = world.is_deleting(pod);
-            members.insert(ordinal, Member { pod, view, deleting, available: available.is_ok() });
-        }
-        let mut round = Round { world, object, document, members, current, update, plan };
-        round.run();
-        let mut used: Vec<String> = round.members.values().filter_map(Member::revision).collect();
-        used.extend([current.name.clone(), update.name.clone()]);
-        let used: Vec<&str> = used.iter().map(String::as_str).collect();
-        let limit = round.document.get_i64("spec.revisionHistoryLimit").unwrap_or(10);
-        round.plan.actions.extend(revisions::surplus(world, &history, &used, limit));
-        round.plan
+        plan(world, key, now).unwrap_or_else(|first| first)
     }
 }
 
-fn ordinal(set: &str, pod: &str) -> Option<i64> {
-    pod.strip_prefix(set)?.strip_prefix('-')?.parse().ok()
+/// `Err` is what has to be done before there can be a plan for pods.
+fn plan(world: &World, key: &Key, now: Now) -> Result<Plan, Plan> {
+    let (object, set) = convert::open(world, key).ok_or_else(Plan::nothing)?;
+    let ordinal = |pod: &Object| -> Option<i64> {
+        let text = pod.header.name.strip_prefix(&*key.name)?.strip_prefix('-')?;
+        text.parse::<u32>().ok().filter(|number| number.to_string() == text).map(i64::from)
+    };
+    let claimed = owners::claim(world, (key.of, object), res::PODS, |pod| ordinal(pod).is_some(), now)?;
+    let pods = Pod::all(world, claimed);
+    let history = History::of(world, (key.of, object), &set, now)?;
+    let (update, mut plan) = (&history.newest, Plan::nothing());
+    let current =
+        set.get_str("status.currentRevision").and_then(|name| history.named(name)).unwrap_or(update);
+    let min_ready = set.get_i64("spec.minReadySeconds").unwrap_or(0);
+    let members = pods.iter().filter_map(|pod| {
+        let available =
+            pod.state.phase == Phase::Running && pod.state.is_available(min_ready, now, &mut plan);
+        Some((ordinal(pod.object)?, Member { pod: *pod, available }))
+    });
+    let first = set.get_i64("spec.ordinals.start").unwrap_or(0);
+    let round = Round {
+        world,
+        object,
+        about: convert::regarding(&world.catalog().get(key.of).gvk, object),
+        wanted: first..first + set.get_i64("spec.replicas").unwrap_or(1).max(0),
+        ordered: set.get_str("spec.podManagementPolicy") != Some("Parallel"),
+        members: members.collect(),
+        set: &set,
+        current,
+        update,
+    };
+    plan.actions.extend(convert::write_status(world, key.of, &set, round.status()));
+    if !world.is_deleting(object) {
+        round.run(now, &mut plan);
+        plan.each(history.surplus(world, &set, &pods, &current.name));
+    }
+    Ok(plan)
 }
 
 struct Member<'a> {
-    pod: &'a Arc<Object>,
-    view: PodView,
-    deleting: bool,
+    pod: Pod<'a>,
     available: bool,
 }
 
 impl Member<'_> {
     fn is_healthy(&self) -> bool {
-        self.view.phase() == "Running" && self.available && !self.deleting
+        self.available && !self.pod.deleting
     }
-    fn revision(&self) -> Option<String> {
-        self.pod.header.labels.get(HASH).map(str::to_owned)
+    fn is_of(&self, revision: &Revision) -> bool {
+        self.pod.object.header.labels.get(HASH) == Some(&revision.label)
     }
 }
 
 struct Round<'a> {
     world: &'a World,
-    object: &'a Arc<Object>,
-    document: Document,
+    object: &'a Object,
+    set: &'a Document,
+    about: Regarding,
+    wanted: Range<i64>,
+    ordered: bool,
     members: BTreeMap<i64, Member<'a>>,
     current: &'a Revision,
     update: &'a Revision,
-    plan: Plan,
 }
 
 impl Round<'_> {
-    fn run(&mut self) {
-        let first = self.document.get_i64("spec.ordinals.start").unwrap_or(0);
-        let wanted = first..first + self.document.get_i64("spec.replicas").unwrap_or(1).max(0);
-        let ordered = self.document.get_str("spec.podManagementPolicy") != Some("Parallel");
-        let mut spread = self.spread();
-        let mut claims = Vec::new();
-        let mut settled = true;
-        for at in wanted.clone() {
-            match self.members.get(&at) {
-                Some(member) if member.view.is_over() && !member.deleting => {
-                    // Its name can be used again only once it is gone.
-                    spread.deletes.push(convert::deletion(self.world, res::PODS, member.pod));
-                    settled = false;
-                }
-                Some(member) => settled &= member.is_healthy(),
+    fn run(&self, now: Now, plan: &mut Plan) {
+        // Before any pod goes: its claims' owners decide whether they go with it.
+        self.retain_claims(plan);
+        let is_whole = self.fill(now, plan);
+        if self.ordered && !is_whole {
+            return;
+        }
+        let is_exact = self.shrink(plan);
+        if (is_exact || !self.ordered) && self.is_rolling() {
+            self.roll(plan);
+        }
+    }
+
+    /// True when every wanted pod is healthy.
+    fn fill(&self, now: Now, plan: &mut Plan) -> bool {
+        let (mut claims, mut writes) = (Vec::new(), Vec::new());
+        let (mut is_whole, mut room) = (true, pods::burst(self.object));
+        for at in self.wanted.clone() {
+            let member = self.members.get(&at);
+            match member.map(|member| member.pod) {
                 None => {
-                    let pod = self.make_pod(at, first);
-                    claims.extend(self.claims(&pod));
-                    let of = self.world.catalog().get(res::PODS).gvr.clone();
-                    spread.creates.push((of, Some(self.document.namespace().to_owned()), pod));
-                    settled = false;
+                    room -= 1;
+                    let is_free =
+                        self.world.get(res::PODS, self.set.namespace(), &self.pod_name(at)).is_none();
+                    match self.dying_claim(at) {
+                        Some(claim) => {
+                            plan.push(self.cannot_create(at, &format!("pvc {claim} is being deleted")))
+                        }
+                        None if !is_free => {
+                            plan.push(self.cannot_create(at, "a pod of that name is not this set's"))
+                        }
+                        None => {
+                            claims.extend(self.missing_claims(at));
+                            let create = convert::create(self.world, res::PODS, self.make_pod(at));
+                            writes.push(self.reported(create, at, "SuccessfulCreate", "FailedCreate"));
+                        }
+                    }
+                }
+                Some(pod) if pod.deleting => {}
+                Some(pod) if pod.state.is_over() && pods::is_brand_new(pod.object, now) => plan.again(MOMENT),
+                // Its name can be used again only once it is gone.
+                Some(pod) if pod.state.is_over() => writes.push(self.delete(at)),
+                Some(pod) => {
+                    if pod.state.phase == Phase::Pending && claims.len() < room {
+                        claims.extend(self.missing_claims(at));
+                    }
+                    if pod.object.header.labels.get(POD_NAME) != Some(&pod.object.header.name) {
+                        let labels =
+                            json!({"labels": {POD_NAME: self.pod_name(at), POD_INDEX: at.to_string()}});
+                        let patch = convert::patch_metadata(self.world, res::PODS, pod.object, labels);
+                        writes.push(self.reported(patch, at, "SuccessfulUpdate", "FailedUpdate"));
+                    }
                 }
             }
-            if ordered && !settled {
+            is_whole &= member.is_some_and(Member::is_healthy);
+            if room == 0 || (self.ordered && !is_whole) {
                 break;
             }
         }
-        if spread.creates.is_empty() && spread.deletes.is_empty() {
-            self.shrink(&wanted, ordered, settled, &mut spread);
-        }
-        if spread.creates.is_empty() && spread.deletes.is_empty() {
-            self.roll(&wanted, &mut spread);
-        }
-        self.plan.actions.extend(claims);
-        self.report(&wanted);
-        if !spread.creates.is_empty() || !spread.deletes.is_empty() {
-            self.plan.push(Action::Spread(spread));
-        }
+        plan.each(claims);
+        plan.each(writes);
+        is_whole
     }
 
-    /// Pods beyond the wanted ones go, the highest first.
-    fn shrink(&self, wanted: &std::ops::Range<i64>, ordered: bool, settled: bool, spread: &mut Spread) {
-        let condemned: Vec<&Member<'_>> =
-            self.members.iter().filter(|(at, _)| !wanted.contains(at)).map(|(_, member)| member).collect();
-        if !ordered {
-            let living = condemned.iter().filter(|member| !member.deleting);
-            spread.deletes.extend(living.map(|member| convert::deletion(self.world, res::PODS, member.pod)));
-            return;
+    /// Pods beyond the wanted ones go, the highest first. True when there is none.
+    fn shrink(&self, plan: &mut Plan) -> bool {
+        let condemned: Vec<_> = self.members.iter().filter(|(at, _)| !self.wanted.contains(at)).collect();
+        let Some(((at, last), lower)) = condemned.split_last() else { return true };
+        if !self.ordered {
+            let living = condemned.iter().rev().filter(|(_, member)| !member.pod.deleting);
+            plan.each(living.take(BURST).map(|(at, _)| self.delete(**at)));
+        } else if !last.pod.deleting && (last.is_healthy() || lower.iter().all(|(_, one)| one.is_healthy())) {
+            plan.push(self.delete(**at));
         }
-        if condemned.iter().any(|member| member.deleting) {
-            return;
-        }
-        // While one that stays is unwell, a healthy one that could go waits; a sick one may go at any time.
-        if let Some(last) = condemned.last().filter(|last| settled || !last.is_healthy()) {
-            spread.deletes.push(convert::deletion(self.world, res::PODS, last.pod));
-        }
+        false
     }
 
-    /// The highest pod with an old template goes, if all above it are well.
-    fn roll(&self, wanted: &std::ops::Range<i64>, spread: &mut Spread) {
-        if self.document.get_str("spec.updateStrategy.type") == Some("OnDelete") {
-            return;
-        }
-        let partition = self.document.get_i64("spec.updateStrategy.rollingUpdate.partition").unwrap_or(0);
-        let from = wanted.start.max(wanted.start + partition);
-        for at in (from..wanted.end).rev() {
-            let Some(member) = self.members.get(&at) else { return };
-            if member.revision().as_deref() != Some(self.update.label()) {
-                if !member.deleting {
-                    spread.deletes.push(convert::deletion(self.world, res::PODS, member.pod));
+    /// Pods of an old template go from above, while fewer than `maxUnavailable` are missing. Replacing one that is
+    /// unavailable anyway costs nothing, so a broken template can be rolled back.
+    fn roll(&self, plan: &mut Plan) {
+        let replicas = self.wanted.end - self.wanted.start;
+        let most = self.set.get("spec.updateStrategy.rollingUpdate.maxUnavailable");
+        let most = convert::int_or_percent(most, replicas, false).unwrap_or(1).max(1);
+        let healthy = self.members.range(self.wanted.clone()).filter(|(_, one)| one.is_healthy()).count();
+        let (mut spare, mut places) = (most - (replicas - healthy as i64), most.min(BURST as i64));
+        let mut deletes = Vec::new();
+        for at in (self.partition()..self.wanted.end).rev() {
+            match self.members.get(&at).filter(|member| member.pod.is_active()) {
+                Some(member) if member.is_of(self.update) => places -= i64::from(!member.is_healthy()),
+                Some(member) if member.is_healthy() && spare <= 0 => {}
+                Some(member) => {
+                    spare -= i64::from(member.is_healthy());
+                    places -= 1;
+                    deletes.push(self.delete(at));
                 }
-                return;
+                None => places -= 1,
             }
-            if !member.is_healthy() {
-                return;
+            if places == 0 {
+                break;
             }
         }
+        plan.each(deletes);
     }
 
-    fn spread(&self) -> Spread {
-        Spread {
-            regarding: Some(convert::regarding(
-                &self.world.catalog().get(res::STATEFUL_SETS).gvk,
-                self.object,
-            )),
-            creates: Vec::new(),
-            deletes: Vec::new(),
-            created: ("SuccessfulCreate", "create Pod "),
-            create_failed: ("FailedCreate", "create Pod failed error: "),
-            deleted: ("SuccessfulDelete", "delete Pod "),
-            delete_failed: ("FailedDelete", "delete Pod failed error: "),
-        }
+    fn is_rolling(&self) -> bool {
+        self.set.get_str("spec.updateStrategy.type") != Some("OnDelete")
+    }
+    /// Below this ordinal the old template lives on.
+    fn partition(&self) -> i64 {
+        self.wanted.start + self.set.get_i64("spec.updateStrategy.rollingUpdate.partition").unwrap_or(0)
+    }
+    fn pod_name(&self, at: i64) -> String {
+        format!("{}-{at}", self.set.name())
     }
 
-    fn make_pod(&self, at: i64, first: i64) -> Document {
-        let partition = self.document.get_i64("spec.updateStrategy.rollingUpdate.partition").unwrap_or(0);
-        // Below the partition the old template lives on.
-        let revision = if at < first + partition { self.current } else { self.update };
-        let mut template = revision.template().clone();
-        if let Some(template) = template.as_object_mut() {
-            template.remove("$patch");
-        }
+    fn delete(&self, at: i64) -> Action {
+        let deletion = convert::deletion(self.world, res::PODS, self.members[&at].pod.object);
+        self.reported(Action::Delete(deletion), at, "SuccessfulDelete", "FailedDelete")
+    }
+    fn reported(&self, action: Action, at: i64, done: &'static str, failed: &'static str) -> Action {
+        let verb = failed.trim_start_matches("Failed");
+        let what = format!("{verb} Pod {} in StatefulSet {}", self.pod_name(at), self.set.name());
+        let done = EventText::normal(done, format!("{what} successful"));
+        action.reported(&self.about, Some(done), EventText::warning(failed, format!("{what} failed error: ")))
+    }
+    fn cannot_create(&self, at: i64, why: &str) -> Action {
+        let text = format!(
+            "Create Pod {} in StatefulSet {} failed error: {why}",
+            self.pod_name(at),
+            self.set.name()
+        );
+        Action::Event(self.about.clone(), EventText::warning("FailedCreate", text))
+    }
+
+    fn make_pod(&self, at: i64) -> Document {
+        let revision = if at < self.partition() { self.current } else { self.update };
         let gvk = &self.world.catalog().get(res::STATEFUL_SETS).gvk;
-        let mut pod = from_template(Some(&template), gvk, self.object);
-        let name = format!("{}-{at}", self.object.header.name);
-        pod.remove("metadata.generateName");
+        let (mut pod, name) =
+            (pods::from_template(Some(revision.template()), gvk, self.object), self.pod_name(at));
         pod.set("metadata.name", name.clone());
         let labels = pod.object_mut("metadata.labels");
-        labels.insert(HASH.to_owned(), json!(revision.label()));
-        labels.insert("statefulset.kubernetes.io/pod-name".to_owned(), json!(name));
-        labels.insert("apps.kubernetes.io/pod-index".to_owned(), json!(at.to_string()));
-        pod.set("spec.hostname", name.clone());
-        if let Some(service) = self.document.get_str("spec.serviceName") {
+        labels.insert(HASH.to_owned(), json!(revision.label));
+        labels.insert(POD_NAME.to_owned(), json!(name));
+        labels.insert(POD_INDEX.to_owned(), json!(at.to_string()));
+        pod.set("spec.hostname", name);
+        if let Some(service) = self.set.get_str("spec.serviceName").filter(|name| !name.is_empty()) {
             pod.set("spec.subdomain", service);
         }
-        let mut volumes = pod.get_array("spec.volumes").to_vec();
-        for claim in self.document.get_array("spec.volumeClaimTemplates") {
-            let volume = claim["metadata"]["name"].as_str().unwrap_or_default();
-            volumes.retain(|one| one["name"] != volume);
-            volumes.push(
-                json!({"name": volume, "persistentVolumeClaim": {"claimName": format!("{volume}-{name}")}}),
-            );
-        }
+        let mut volumes: Vec<Value> = self
+            .claims_of(at)
+            .map(|(name, from)| json!({"name": from["metadata"]["name"], "persistentVolumeClaim": {"claimName": name}}))
+            .collect();
         if !volumes.is_empty() {
+            let mut own = pod.get_array("spec.volumes").to_vec();
+            own.retain(|one| volumes.iter().all(|claimed| claimed["name"] != one["name"]));
+            volumes.extend(own);
             pod.set("spec.volumes", volumes);
         }
         pod
     }
 
-    /// Claims the pod needs and that aren't there.
-    fn claims(&self, pod: &Document) -> Vec<Action> {
-        let namespace = self.document.namespace();
-        let mut claims = Vec::new();
-        for template in self.document.get_array("spec.volumeClaimTemplates") {
-            let volume = template["metadata"]["name"].as_str().unwrap_or_default();
-            let name = format!("{volume}-{}", pod.name());
-            if self.world.get(res::CLAIMS, namespace, &name).is_some() {
-                continue;
-            }
-            let mut claim = Document::from_value(template.clone()).unwrap_or_default();
-            claim.clear_status();
-            claim.set("apiVersion", "v1");
-            claim.set("kind", "PersistentVolumeClaim");
-            claim.set("metadata.name", name);
-            claim.set("metadata.namespace", namespace.to_owned());
-            let selector = self.document.get("spec.selector.matchLabels").and_then(Value::as_object).cloned();
-            for (key, value) in selector.into_iter().flatten() {
-                claim.object_mut("metadata.labels").insert(key, value);
-            }
-            let of = self.world.catalog().get(res::CLAIMS).gvr.clone();
-            claims.push(Action::Create { of, namespace: Some(namespace.to_owned()), object: claim });
-        }
-        claims
-    }
-
-    fn report(&mut self, wanted: &std::ops::Range<i64>) {
-        let mut status = self.document.get("status").cloned().unwrap_or(json!({}));
-        let before = status.clone();
-        let living = || self.members.values().filter(|member| !member.deleting && !member.view.is_over());
-        let count = |of: &dyn Fn(&Member<'_>) -> bool| living().filter(|member| of(member)).count() as i64;
-        let replicas = count(&|_| true);
-        let ready = count(&|member| member.view.is_ready());
-        let updated = count(&|member| member.revision().as_deref() == Some(self.update.label()));
-        let on_current = count(&|member| member.revision().as_deref() == Some(self.current.label()));
-        let complete = updated == replicas && ready == replicas && replicas == wanted.end - wanted.start;
+    /// As upstream, a pod that is being deleted is still a replica, but of no revision.
+    fn status(&self) -> Value {
+        let count =
+            |is: &dyn Fn(&Member<'_>) -> bool| self.members.values().filter(|one| is(one)).count() as i64;
+        let of = |revision: &Revision| count(&|member| !member.pod.deleting && member.is_of(revision));
+        let ready = count(&|member| member.pod.state.phase == Phase::Running && member.pod.state.ready);
+        let (replicas, updated) = (count(&|_| true), of(self.update));
+        let complete =
+            self.is_rolling() && [replicas, ready, updated] == [self.wanted.end - self.wanted.start; 3];
         let current = if complete { self.update } else { self.current };
+        let mut status = self.set.status().cloned().unwrap_or(json!({}));
         set_count(&mut status, "replicas", replicas, true);
         set_count(&mut status, "readyReplicas", ready, false);
         set_count(&mut status, "availableReplicas", count(&|member| member.available), true);
         set_count(&mut status, "updatedReplicas", updated, false);
-        set_count(&mut status, "currentReplicas", if complete { updated } else { on_current }, false);
-        set_count(&mut status, "observedGeneration", self.object.header.generation, false);
+        set_count(&mut status, "currentReplicas", of(current), false);
+        set_count(&mut status, "observedGeneration", self.set.generation(), false);
+        set_count(
+            &mut status,
+            "collisionCount",
+            self.set.get_i64("status.collisionCount").unwrap_or(0),
+            true,
+        );
         status["currentRevision"] = json!(current.name);
         status["updateRevision"] = json!(self.update.name);
-        if status["collisionCount"].is_null() {
-            status["collisionCount"] = json!(0);
-        }
-        if status != before {
-            let mut written = self.document.clone();
-            written.set("status", status);
-            let of = self.world.catalog().get(res::STATEFUL_SETS).gvr.clone();
-            self.plan.push(Action::Update { of, subresource: Some("status"), object: written });
-        }
+        status
     }
 }
+
+#[cfg(test)]
+mod tests;

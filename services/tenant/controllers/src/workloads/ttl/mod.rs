@@ -34,17 +34,10 @@ impl Controller for FinishedJobs {
         else {
             return Plan::nothing();
         };
-        let conditions = job.field("status.conditions").unwrap_or_default();
-        let mut finished =
-            conditions.as_array().into_iter().flatten().filter(|one| {
-                (one["type"] == "Complete" || one["type"] == "Failed") && one["status"] == "True"
-            });
-        let Some(at) = finished.next().and_then(|one| convert::time(one.get("lastTransitionTime"))) else {
-            return Plan::nothing();
-        };
+        let Some((_, Some(at))) = super::job::finished(job) else { return Plan::nothing() };
         let left = seconds - convert::seconds_between(at, now.wall);
         if left > 0 {
-            return Plan { actions: Vec::new(), again_after: Some(Duration::from_secs(left.unsigned_abs())) };
+            return Plan::after(Duration::from_secs(left.unsigned_abs()));
         }
         let mut deletion = convert::deletion(world, res::JOBS, job);
         deletion.propagation = Some("Foreground");
@@ -52,3 +45,6 @@ impl Controller for FinishedJobs {
         Plan::of(vec![Action::Delete(deletion)])
     }
 }
+
+#[cfg(test)]
+mod tests;

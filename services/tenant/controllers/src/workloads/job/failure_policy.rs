@@ -1,6 +1,4 @@
 //! `spec.podFailurePolicy`: what one pod's failure means for its Job.
-//!
-//! Not here: `FailIndex`, which goes with back-off per index; such a failure counts.
 
 use serde_json::Value;
 
@@ -9,6 +7,8 @@ pub(crate) enum Verdict {
     Count,
     /// As if the pod had never been.
     Ignore,
+    /// No further try of its index.
+    FailIndex,
     FailJob {
         message: String,
     },
@@ -32,6 +32,7 @@ pub(crate) fn verdict(policy: &Value, pod: &str, status: &Value) -> Verdict {
         match action {
             "Ignore" => return Verdict::Ignore,
             "FailJob" => return Verdict::FailJob { message },
+            "FailIndex" => return Verdict::FailIndex,
             "Count" => return Verdict::Count,
             _ => {}
         }

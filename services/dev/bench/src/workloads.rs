@@ -1,0 +1,153 @@
+//! What the controllers take for a large Deployment and a large namespace.
+//!
+//! The nodes exist in the API alone. The bench does their kubelets' part over HTTPS, on the same machine and
+//! within the measured time.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use dev_testkit::{ApiClient, Fleet, Options};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::load::IN_FLIGHT;
+use crate::server::{cluster, create_all};
+use crate::table::Row;
+use crate::{at_least_one, cell};
+
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+const PATIENCE: Duration = Duration::from_secs(300);
+const PODS_PER_NODE: usize = 50;
+
+#[derive(Debug, clap::Args)]
+pub struct Workloads {
+    /// Replicas to scale a Deployment to
+    #[arg(long, default_value_t = 5_000, value_parser = at_least_one)]
+    scaled: usize,
+    /// Objects in the namespace that is deleted
+    #[arg(long, default_value_t = 10_000, value_parser = at_least_one)]
+    purged: usize,
+}
+
+impl Workloads {
+    pub async fn deployment(&self, binary: &Path) -> Result<Vec<Row>> {
+        let fleet = Fleet::start_binary(binary, Options { demo: false, ..Options::default() })?;
+        let (api, count) = (cluster(&fleet, "scaled").await?, self.scaled);
+        let (nodes, amounts) = (count.div_ceil(PODS_PER_NODE), json!({"cpu": "8", "pods": "110"}));
+        let named = |number: usize| json!({"name": format!("n{number}")});
+        let status = json!({"capacity": amounts, "allocatable": amounts,
+            "conditions": [{"type": "Ready", "status": "True"}]});
+        create_all(&api, "/api/v1/nodes", nodes, |at| json!({"metadata": named(at), "status": status}))
+            .await?;
+        create_all(&api, LEASES, nodes, |at| json!({"metadata": named(at)})).await?;
+        let labels = json!({"app": "web"});
+        let deployment = json!({"metadata": {"name": "web"}, "spec": {
+            "replicas": 0, "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": {"containers": [
+                {"name": "c", "image": "web", "resources": {"requests": {"cpu": "100m"}}}]}}}});
+        api.create(DEPLOYMENTS, &deployment).await?;
+        let path = format!("{DEPLOYMENTS}/web");
+        let scale = patch(&api, &path, json!({"spec": {"replicas": count}}));
+        let available = async || Ok(api.get(&path).await?["status"]["availableReplicas"] == count);
+        let figure = tokio::select! {
+            figure = timed(&fleet, scale, available) => figure?,
+            ended = run_pods(&api) => bail!("the nodes have stopped: {ended:?}"),
+            ended = renew_leases(&api, nodes) => bail!("the nodes have stopped: {ended:?}"),
+        };
+        let what = format!("Deployment from 0 to {count} available replicas on {nodes} fake nodes");
+        Ok(vec![Row::new(what, figure, "5,000 under 10 s")])
+    }
+
+    pub async fn namespace(&self, binary: &Path) -> Result<Vec<Row>> {
+        let fleet = Fleet::start_binary(binary, Options { demo: false, ..Options::default() })?;
+        let (api, path) = (cluster(&fleet, "purged").await?, "/api/v1/namespaces/full");
+        api.create("/api/v1/namespaces", &json!({"metadata": {"name": "full"}})).await?;
+        let each = self.purged.div_ceil(4);
+        for (resource, body) in [
+            ("configmaps", json!({"data": {"key": "x".repeat(256)}})),
+            ("secrets", json!({"stringData": {"key": "x".repeat(256)}})),
+            ("serviceaccounts", json!({})),
+            (
+                "pods",
+                json!({"spec": {"serviceAccountName": "o0", "containers": [{"name": "c", "image": "web"}]}}),
+            ),
+        ] {
+            let object = |number: usize| {
+                let mut object = body.clone();
+                object["metadata"] = json!({"name": format!("o{number}")});
+                object
+            };
+            create_all(&api, &format!("{path}/{resource}"), each, object).await?;
+        }
+        let delete =
+            async { Ok(api.request(Method::DELETE, path).send().await?.error_for_status().map(drop)?) };
+        let figure =
+            timed(&fleet, delete, async || Ok(api.call(Method::GET, path, None).await?.0 == 404)).await?;
+        let what = format!("namespace with {} pods, Secrets, ConfigMaps and accounts deleted", each * 4);
+        Ok(vec![Row::new(what, figure, "10,000 under 5 s")])
+    }
+}
+
+/// From before `start` until `is_done`, on the wall and on the cell's processor.
+async fn timed(
+    fleet: &Fleet,
+    start: impl Future<Output = Result<()>>,
+    is_done: impl AsyncFn() -> Result<bool>,
+) -> Result<String> {
+    let (ticks, started) = (cell::cpu_ticks(fleet)?, Instant::now());
+    start.await?;
+    while !is_done().await? {
+        ensure!(started.elapsed() < PATIENCE, "not done after {PATIENCE:?}");
+        tokio::time::sleep(Duration::from_millis(25)).await;
+    }
+    let cpu_seconds = (cell::cpu_ticks(fleet)? - ticks) as f64 / 100.0;
+    Ok(format!("{:.1} s, {cpu_seconds:.1} CPU-s", started.elapsed().as_secs_f64()))
+}
+
+/// Reports every pod that is bound as running and ready. A watch that falls behind is begun anew.
+async fn run_pods(api: &ApiClient) -> Result<()> {
+    let path = format!("{PODS}?watch=1&fieldSelector=spec.nodeName!%3D,status.phase%3DPending");
+    let status = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
+    loop {
+        let events = api.request(Method::GET, &path).timeout(PATIENCE).send().await?.error_for_status()?;
+        let mut rest = Vec::new();
+        let lines = events.bytes_stream().map_ok(|chunk| {
+            rest.extend_from_slice(&chunk);
+            let end = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+            let lines: Vec<_> =
+                rest[..end].split_inclusive(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
+            rest.drain(..end);
+            stream::iter(lines).map(anyhow::Ok)
+        });
+        let run = async |line: Vec<u8>| {
+            let event: Value = serde_json::from_slice(&line)?;
+            if event["type"] != "ADDED" {
+                return Ok(());
+            }
+            let name = event["object"]["metadata"]["name"].as_str().context("no name")?;
+            patch(api, &format!("{PODS}/{name}/status"), status.clone()).await
+        };
+        lines.try_flatten().try_for_each_concurrent(IN_FLIGHT, &run).await?;
+    }
+}
+
+async fn renew_leases(api: &ApiClient, nodes: usize) -> Result<()> {
+    for round in 0..u32::MAX {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let renewal = json!({"spec": {"renewTime": format!("2026-01-01T00:00:00.{round:06}Z")}});
+        let renew = async |number| patch(api, &format!("{LEASES}/n{number}"), renewal.clone()).await;
+        stream::iter(0..nodes).map(Ok).try_for_each_concurrent(IN_FLIGHT, &renew).await?;
+    }
+    Ok(())
+}
+
+async fn patch(api: &ApiClient, path: &str, patch: Value) -> Result<()> {
+    let request =
+        api.request(Method::PATCH, path).header("content-type", "application/strategic-merge-patch+json");
+    request.body(patch.to_string()).send().await?.error_for_status()?.bytes().await?;
+    Ok(())
+}
