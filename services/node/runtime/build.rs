@@ -9,9 +9,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
     let protos = here.join("../../../proto");
-    let runtime = protos.join("cri/v1/runtime.proto");
-    println!("cargo::rerun-if-changed={}", runtime.display());
-    let descriptors = protox::compile([&runtime], [&protos])?;
+    let files = ["cri/v1/runtime.proto", "containerd/v1/events.proto", "containerd/v1/snapshots.proto"];
+    let files = files.map(|file| protos.join(file));
+    for file in &files {
+        println!("cargo::rerun-if-changed={}", file.display());
+    }
+    let descriptors = protox::compile(&files, [&protos])?;
     tonic_prost_build::configure().build_server(false).compile_fds(descriptors)?;
 
     let pause = here.join("pause/pause.rs");

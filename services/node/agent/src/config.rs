@@ -6,7 +6,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use node_network::Subnet;
+use node_network::underlay::{Mode, UnderlayError};
 use serde::{Deserialize, Serialize};
+
+use crate::http_proxy::HttpProxy;
+
+/// Where in its data directory a node that joined keeps its [`NodeConfig`].
+pub(crate) const CONFIG_FILE: &str = "node.yaml";
 
 /// The file of `roadstead node run --config FILE` (YAML or JSON).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -21,6 +27,9 @@ pub struct NodeConfig {
     /// Whom the server's certificate names, and what SNI says; the host of `server` if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_server_name: Option<String>,
+    /// What the server is reached through.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<HttpProxy>,
     /// How to get an identity the first time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<Bootstrap>,
@@ -48,19 +57,48 @@ pub struct NodeConfig {
     pub labels: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<TaintConfig>,
+    /// How pods are run: static pods, sysctls, limits of processes, swap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pods: Option<node_kubelet::PodSettings>,
+    /// Reservations, eviction, garbage collection and shutdown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<node_kubelet::MachineConfig>,
     /// Who resolves names outside the cluster; those of the machine if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resolvers: Option<Vec<IpAddr>>,
     #[serde(default = "default_cni_bin_dir")]
     pub cni_bin_dir: PathBuf,
-    /// Image tars imported at the start; `images` below `data_dir` if absent.
+    /// Image tars imported at the start and as they come; `images` below `data_dir` if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images_dir: Option<PathBuf>,
     #[serde(default = "default_kubelet_port")]
     pub kubelet_port: u16,
-    /// Of pods' interfaces.
-    #[serde(default = "default_mtu")]
-    pub mtu: u32,
+    /// Of pods' interfaces, where the path between nodes takes less than this node's own interface says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
+    #[serde(default)]
+    pub network: NetworkConfig,
+}
+
+/// Which parts of the network are this node's own business.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub struct NetworkConfig {
+    /// Off beside a stock kube-proxy; the Services `kubernetes` and DNS stay ours even then.
+    pub services: bool,
+    /// Whether NetworkPolicies are enforced.
+    pub policies: bool,
+    /// What carries packets to other nodes: `auto`, `routes` or `vxlan`.
+    pub underlay: Mode,
+    /// Where the container runtime looks for CNI configuration; below `data_dir` if absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cni_conf_dir: Option<PathBuf>,
+}
+
+impl Default for NetworkConfig {
+    fn default() -> NetworkConfig {
+        NetworkConfig { services: true, policies: true, underlay: Mode::Auto, cni_conf_dir: None }
+    }
 }
 
 /// A token, and how to trust the server.
@@ -142,9 +180,6 @@ pub fn default_cni_bin_dir() -> PathBuf {
 fn default_kubelet_port() -> u16 {
     10250
 }
-fn default_mtu() -> u32 {
-    1500
-}
 fn default_pods() -> u32 {
     110
 }
@@ -161,6 +196,7 @@ impl NodeConfig {
             data_dir: data_dir.into(),
             server: server.into(),
             tls_server_name: None,
+            proxy: None,
             bootstrap: None,
             node_ip: None,
             cluster: ClusterAddresses::default(),
@@ -171,11 +207,14 @@ impl NodeConfig {
             capacity: None,
             labels: BTreeMap::new(),
             taints: Vec::new(),
+            pods: None,
+            machine: None,
             resolvers: None,
             cni_bin_dir: default_cni_bin_dir(),
             images_dir: None,
             kubelet_port: default_kubelet_port(),
-            mtu: default_mtu(),
+            mtu: None,
+            network: NetworkConfig::default(),
         }
     }
 
@@ -303,6 +342,20 @@ pub enum AgentError {
         "the certificate request {name} was not approved within {minutes} min: approve it (kubectl certificate approve {name}) and start again"
     )]
     NotApproved { name: String, minutes: u64 },
+    #[error("the proxy is not an address such as http://[USER:PASSWORD@]HOST:PORT")]
+    ProxyForm,
+    #[error("{} is no kubelet's kubeconfig: it has no usable {what}", path.display())]
+    Kubeconfig { path: PathBuf, what: &'static str },
+    #[error("an agent is running in {} already", folder.display())]
+    Running { folder: PathBuf, pid: Option<rustix::process::Pid> },
+    #[error("no node has joined with {}: name its folder with --data", folder.display())]
+    NotJoined { folder: PathBuf },
+    #[error("pod {pod} has no controller to make it again elsewhere: delete it, or leave with --no-drain")]
+    BarePod { pod: String },
+    #[error("pod {pod} is still here ({why}); the node stays, cordoned: try again, or leave with --no-drain")]
+    NotDrained { pod: String, why: String },
+    #[error("pods cannot be removed")]
+    Cri(#[from] node_runtime::CriError),
     #[error("{what} failed")]
     Api {
         what: &'static str,
@@ -318,6 +371,8 @@ pub enum AgentError {
     #[error("network")]
     Network(#[from] node_network::node::NodeNetworkError),
     #[error("pod network")]
+    Underlay(#[from] UnderlayError),
+    #[error(transparent)]
     Cni(#[from] node_network::cni::CniError),
     #[error("cgroups")]
     Cgroups(#[from] node_network::cgroups::CgroupError),

@@ -9,48 +9,30 @@ use std::time::Duration;
 
 use base_clock::SystemClock;
 use base_net::tasks::Tasks;
-use base_tunnel::{ClientConfig, TunnelClient};
 use k8s_openapi::api::core::v1::Taint;
-use node_dns::{Dns, DnsConfig};
 use node_kubelet::{Capacity, Kubelet, Serving};
-use node_network::cni::{self, CniConfig};
-use node_network::node::{self as ground, Masquerade};
-use node_network::routes::Routes;
+use node_network::cni;
+use node_network::node as ground;
 use node_network::{RunId, cgroups, requirements};
-use node_proxy::model::Protocol;
-use node_proxy::{LocalService, NodeFacts, Proxy};
 use node_runtime::{Containerd, ContainerdConfig};
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use crate::certificates;
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::{Connector, Identity, Target};
 use crate::join::{self, Membership};
+use crate::lock::Lock;
+use crate::network;
 use crate::resolvers::Resolvers;
-use crate::watch::{self as cluster, Peers};
-
-/// What the tunnel's other side calls the API server's own port.
-const APISERVER: &str = "apiserver";
-
-/// Ports of the node's own listeners; any other where they are taken. Fixed, so that what connection
-/// tracking remembers stays right over a restart.
-const DNS_PORT: u16 = 10053;
-const API_PORT: u16 = 10443;
-
-/// Connections of pods to the Service `kubernetes` at a time; each is a stream of the tunnel.
-const API_CONNECTIONS: usize = 400;
-
-/// The nftables table of Services.
-const SERVICES_TABLE: &str = "roadstead-services";
+use crate::tunnel;
 
 /// How long containers may take to stop with the node.
 const CONTAINER_GRACE: Duration = Duration::from_secs(5);
 /// For each other part.
-const PART_PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const PART_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Runs a node until `stop`, then takes down what it made. `on_ready` is called with the node's address
 /// once the cluster knows that the node is Ready.
@@ -61,6 +43,8 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     requirements::check()?;
     base_net::tls::install_crypto_provider();
+    // A local node's folder is locked by whoever starts it, who also ends its predecessor.
+    let _lock = if config.own_namespaces { None } else { Some(Lock::take(&config.data_dir)?) };
     let tasks = Tasks::new();
     let started = tokio::select! {
         () = stop.cancelled() => None,
@@ -122,6 +106,14 @@ pub async fn stop_signal(with_parent: bool) {
     }
 }
 
+/// Whether this process is being stopped because the machine is, as against a restart of the node alone.
+async fn is_shutting_down() -> bool {
+    let asked =
+        tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
+    let answer = tokio::time::timeout(PART_PATIENCE, asked).await;
+    matches!(answer, Ok(Ok(said)) if said.stdout.trim_ascii() == b"stopping")
+}
+
 /// A node that runs.
 struct Agent {
     config: NodeConfig,
@@ -139,13 +131,13 @@ impl Agent {
         }
         ground::prepare().await?;
         cni::check_plugins(&config.cni_bin_dir)?;
-        cni::check_folder(&cni_conf_dir(&config))?;
+        cni::check_folder(&network::conf_dir(&config))?;
         cgroups::prepare(&config.cgroup_root())?;
         if config.own_namespaces {
             sweep(&config).await;
         }
 
-        let target = Target::parse(&config.server, config.tls_server_name.as_deref())?;
+        let target = Target::of(&config)?;
         let (membership, containerd) =
             tokio::try_join!(join::obtain(&config, &target), start_containerd(&config, tasks))?;
         let identity = Arc::new(Identity::default());
@@ -161,43 +153,8 @@ impl Agent {
         };
         warn_of_skew(&client, &target).await;
 
-        let tunnel = tunnel(&config, &connector, address);
-        let stopping = tasks.stopping();
-        tasks.spawn_to_end({
-            let (tunnel, stopping) = (tunnel.clone(), stopping.clone());
-            async move { tunnel.run(stopping).await }
-        });
-
-        let api = listen("the Service kubernetes", address, API_PORT, TcpListener::bind).await?;
-        let api_at = local_address(&api, "the Service kubernetes", address)?;
-        tasks.spawn(serve_api(api, tunnel));
-        let dns = Dns::new(DnsConfig {
-            domain: config.cluster.domain.clone(),
-            ranges: vec![config.cluster.service_cidr, config.cluster.pod_cidr],
-            resolvers: resolvers.servers.iter().map(|server| SocketAddr::new(*server, 53)).collect(),
-        });
-        let bound = listen("cluster DNS", address, DNS_PORT, |at| dns.bind(at)).await?;
-        let dns_at = bound.local_addr().map_err(|cause| AgentError::Listen {
-            what: "cluster DNS",
-            address: (address, 0).into(),
-            cause,
-        })?;
-        tasks.spawn_to_end(bound.run(stopping.clone()));
-
-        let proxy = proxy(&config, api_at, dns_at);
-        // What the whole cluster's network is like is not a node's to read: it asks as kube-proxy does.
-        let network = cluster::Reader::new(connector.client_as(cluster::KUBE_PROXY), client.clone());
-        tasks.spawn(cluster::services(network.clone(), proxy.clone(), dns.clone()));
-        tasks.spawn(cluster::slices(network.clone(), proxy.clone(), dns));
-        if config.stop_containers_on_exit {
-            tasks.spawn_to_end(async move { proxy.run(stopping).await });
-        } else {
-            // Pods run on without us, and so do the rules they need: ended, but never told to clean up.
-            tasks.spawn(async move { proxy.run(CancellationToken::new()).await });
-        }
-        let (peers_to, peers) = watch::channel(None);
-        tasks.spawn(cluster::nodes(network, peers_to));
-        tasks.spawn(keep_network(config.clone(), address, peers));
+        let api_at = tunnel::start(&config, &connector, &client, address, tasks).await?;
+        let network = network::start(&config, &connector, address, api_at, &resolvers, tasks).await?;
 
         let (serving_to, serving) = watch::channel(None);
         tasks.spawn(certificates::keep_serving(config.clone(), address, client.clone(), serving_to));
@@ -211,11 +168,15 @@ impl Agent {
         })?;
         let settings =
             kubelet_config(&config, &membership, client, &containerd, address, resolv_conf, serving);
+        let settings = node_kubelet::Config { on_addresses: network.on_addresses(), ..settings };
         let kubelet = Kubelet::run(settings, tasks).await?;
         Ok(Agent { config, address, kubelet, containerd })
     }
 
     async fn stop(self, tasks: &Tasks) {
+        if self.config.machine.is_some() && is_shutting_down().await {
+            self.kubelet.shut_down().await;
+        }
         if !self.config.stop_containers_on_exit {
             self.kubelet.stop(PART_PATIENCE).await;
             self.containerd.stop().await;
@@ -231,13 +192,13 @@ impl Agent {
         tasks.stop(PART_PATIENCE).await;
         sweep(&self.config).await;
         cgroups::sweep(&self.config.cgroup_root()).await;
-        if let Err(error) = ground::clean().await {
+        if let Err(error) = network::clean().await {
             warn!(%error, "some network rules stay behind");
         }
     }
 }
 
-fn resolvers(config: &NodeConfig) -> Resolvers {
+pub(crate) fn resolvers(config: &NodeConfig) -> Resolvers {
     let mut resolvers = Resolvers::of_this_machine(!config.own_namespaces);
     if let Some(servers) = &config.resolvers {
         resolvers.servers = servers.clone();
@@ -252,13 +213,9 @@ fn resolvers(config: &NodeConfig) -> Resolvers {
     resolvers
 }
 
-fn cni_conf_dir(config: &NodeConfig) -> PathBuf {
-    config.data_dir.join("cni/net.d")
-}
-
 /// Short, because a socket's path ends at 107 bytes; named after the data directory, because shims of
 /// several nodes are told apart by it.
-fn containerd_state(config: &NodeConfig) -> PathBuf {
+pub(crate) fn containerd_state(config: &NodeConfig) -> PathBuf {
     PathBuf::from(format!("/run/roadstead-{}", RunId::of(&config.data_dir)))
 }
 
@@ -270,20 +227,20 @@ fn containerd_config(config: &NodeConfig) -> ContainerdConfig {
         state: state.join("state"),
         config_file: config.data_dir.join("containerd.toml"),
         log_file: config.data_dir.join("containerd.log"),
-        cni_conf_dir: cni_conf_dir(config),
+        cni_conf_dir: network::conf_dir(config),
         cni_bin_dir: config.cni_bin_dir.clone(),
         images_dir: config.images_dir(),
         search_path: node_network::search_path(),
     }
 }
 
-async fn start_containerd(config: &NodeConfig, tasks: &Tasks) -> Result<Containerd, AgentError> {
+pub(crate) async fn start_containerd(config: &NodeConfig, tasks: &Tasks) -> Result<Containerd, AgentError> {
     Ok(Containerd::start(containerd_config(config), tasks).await?)
 }
 
 /// Ends what a killed run of this node left: its shims live in namespaces that are lost, so nobody can
 /// take them over.
-async fn sweep(config: &NodeConfig) {
+pub(crate) async fn sweep(config: &NodeConfig) {
     let runtime = containerd_config(config);
     let folders = [config.data_dir.join("kubelet"), runtime.state.clone(), runtime.root.clone()];
     let folders: Vec<&std::path::Path> = folders.iter().map(PathBuf::as_path).collect();
@@ -306,32 +263,7 @@ async fn warn_of_skew(client: &kube::Client, target: &Target) {
     }
 }
 
-fn tunnel(config: &NodeConfig, connector: &Connector, address: IpAddr) -> TunnelClient {
-    let settings = ClientConfig {
-        authority: connector.target().authority(),
-        instance: format!("{}-{:08x}", config.name, rand::random::<u32>()),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-    };
-    let connect = {
-        let connector = connector.clone();
-        move || {
-            let connector = connector.clone();
-            async move { connector.connect_h2().await }
-        }
-    };
-    let (port, cluster) = (config.kubelet_port, config.cluster.clone());
-    TunnelClient::new(settings, connect, move |to| is_allowed(to, address, port, &cluster))
-}
-
-/// What the API server may reach through this node: the kubelet, pods and Services; nothing else of the
-/// machine or of the network around it.
-fn is_allowed(to: SocketAddr, node: IpAddr, kubelet_port: u16, cluster: &crate::ClusterAddresses) -> bool {
-    let ip = to.ip();
-    let own = ip == node || ip == IpAddr::V4(Ipv4Addr::LOCALHOST);
-    (own && to.port() == kubelet_port) || cluster.pod_cidr.contains(ip) || cluster.service_cidr.contains(ip)
-}
-
-async fn listen<T, Fut>(
+pub(crate) async fn listen<T, Fut>(
     what: &'static str,
     address: IpAddr,
     port: u16,
@@ -347,102 +279,6 @@ where
             bind(any).await.map_err(|cause| AgentError::Listen { what, address: any, cause })
         }
         Err(cause) => Err(AgentError::Listen { what, address: (address, port).into(), cause }),
-    }
-}
-
-fn local_address(
-    listener: &TcpListener,
-    what: &'static str,
-    address: IpAddr,
-) -> Result<SocketAddr, AgentError> {
-    listener.local_addr().map_err(|cause| AgentError::Listen { what, address: (address, 0).into(), cause })
-}
-
-/// Carries what pods send to the Service `kubernetes` to the API server, as it is: their TLS ends there.
-async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
-    let slots = Arc::new(Semaphore::new(API_CONNECTIONS));
-    loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                warn!(%error, "accepting a connection to the Service kubernetes failed");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        let Ok(slot) = slots.clone().try_acquire_owned() else { continue };
-        let tunnel = tunnel.clone();
-        // Ends with its connection; when the node stops, the tunnel and with it every stream is cut.
-        tokio::spawn(async move {
-            let _slot = slot;
-            let _ = stream.set_nodelay(true);
-            match tunnel.dial(APISERVER).await {
-                Ok(remote) => {
-                    if let Err(error) = base_net::relay(stream, remote).await {
-                        debug!(%error, "connection of a pod to the API server was cut");
-                    }
-                }
-                Err(error) => debug!(%error, "no way to the API server for a pod"),
-            }
-        });
-    }
-}
-
-fn proxy(config: &NodeConfig, api_at: SocketAddr, dns_at: SocketAddr) -> Proxy {
-    let own = |address, port, protocol, to| LocalService { address, port, protocol, to };
-    let (api, dns) = (config.cluster.api_service, config.cluster.dns_service);
-    let mut services = vec![own(api, 443, Protocol::Tcp, api_at)];
-    for protocol in [Protocol::Udp, Protocol::Tcp] {
-        services.push(own(dns, 53, protocol, dns_at));
-    }
-    let facts = NodeFacts { pod_cidrs: vec![config.cluster.pod_cidr] };
-    Proxy::new(SERVICES_TABLE, &config.name, facts, services)
-}
-
-/// Follows the cluster's nodes: the pods' plug-in configuration once this node has a range, routes to the
-/// others, and who is reached without masquerading.
-async fn keep_network(config: NodeConfig, address: IpAddr, mut peers: watch::Receiver<Option<Peers>>) {
-    let mut routes = match Routes::load().await {
-        Ok(routes) => routes,
-        Err(error) => {
-            warn!(%error, "routes of an earlier run are unknown");
-            Routes::default()
-        }
-    };
-    let mut last_masquerade = None;
-    loop {
-        let now = peers.borrow_and_update().clone();
-        if let Some(now) = now {
-            let own = now.get(&config.name).map(|peer| peer.pod_cidrs.clone()).unwrap_or_default();
-            if !own.is_empty() {
-                let conf = CniConfig {
-                    conf_dir: cni_conf_dir(&config),
-                    bin_dir: config.cni_bin_dir.clone(),
-                    state_dir: config.data_dir.join("cni/state"),
-                    pod_cidrs: own.clone(),
-                    mtu: config.mtu,
-                };
-                if let Err(error) = cni::write(&conf) {
-                    warn!(error = &error as &dyn std::error::Error, "pods cannot be connected");
-                }
-            }
-            let mut nodes: Vec<IpAddr> = now.values().flat_map(|peer| peer.addresses.clone()).collect();
-            nodes.push(address);
-            nodes.sort();
-            nodes.dedup();
-            let wanted = Masquerade { pod_cidrs: own, cluster_cidrs: vec![config.cluster.pod_cidr], nodes };
-            if last_masquerade.as_ref() != Some(&wanted) {
-                match ground::masquerade(&wanted).await {
-                    Ok(()) => last_masquerade = Some(wanted),
-                    Err(error) => warn!(%error, "pods cannot leave the cluster"),
-                }
-            }
-            routes.apply(&cluster::routes(&now, &config.name)).await;
-        }
-        // Also without news: a route that failed may work by now.
-        if let Ok(Err(_)) = tokio::time::timeout(Duration::from_secs(30), peers.changed()).await {
-            return; // nobody watches nodes any more
-        }
     }
 }
 
@@ -483,36 +319,14 @@ fn kubelet_config(
         capacity,
         labels: config.labels.clone(),
         taints: taints.collect(),
+        pods: config.pods.clone().unwrap_or_default(),
+        machine: config.machine.clone().unwrap_or_default(),
+        on_addresses: None,
         serving: Serving {
             listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), config.kubelet_port),
             identity,
             client_ca_pem: membership.ca_pem.clone(),
         },
         clock: SystemClock::shared(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_tunnel_reaches_the_kubelet_pods_and_services_only() {
-        let cluster = crate::ClusterAddresses::default();
-        let node = "172.31.240.10".parse().unwrap();
-        for (to, allowed) in [
-            ("127.0.0.1:10250", true),
-            ("172.31.240.10:10250", true),
-            ("10.244.3.4:8080", true),
-            ("10.96.0.50:443", true),
-            ("127.0.0.1:22", false),
-            ("172.31.240.10:22", false),
-            ("172.31.240.11:10250", false),
-            ("169.254.169.254:80", false),
-            ("192.0.2.1:443", false),
-            ("[::ffff:10.244.3.4]:80", false),
-        ] {
-            assert_eq!(is_allowed(to.parse().unwrap(), node, 10250, &cluster), allowed, "{to}");
-        }
     }
 }

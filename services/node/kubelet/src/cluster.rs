@@ -138,6 +138,7 @@ impl Cluster {
         let found = Api::<K>::namespaced(self.client.clone(), namespace).get_opt(name).await;
         let found = found.map_err(|error| crate::translate::container::chain(&error))?.map(Arc::new);
         let mut recent = recent.lock();
+        recent.retain(|_, (at, _)| now.saturating_sub(*at) < FRESH);
         if recent.len() >= KEPT {
             recent.clear();
         }

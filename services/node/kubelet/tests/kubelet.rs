@@ -3,6 +3,7 @@
 //! The test starts itself again inside fresh namespaces, so that bridges, mounts, sockets and containers vanish with it.
 
 mod api;
+mod pods;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -305,6 +306,9 @@ fn config(folder: &Path, cluster: &FakeApi, ca: &Ca) -> Config {
         },
         labels: BTreeMap::new(),
         taints: Vec::new(),
+        pods: Default::default(),
+        machine: Default::default(),
+        on_addresses: None,
         serving: Serving {
             listen: "127.0.0.1:0".parse().unwrap(),
             identity,

@@ -12,7 +12,7 @@ use crate::cri::runtime_service_client::RuntimeServiceClient;
 use crate::cri::*;
 
 /// A call that is not back by then is given up; what upstream's kubelet allows by default.
-const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A pull moves a whole image.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -30,6 +30,9 @@ pub struct CriError {
 }
 
 impl CriError {
+    pub(crate) fn of(call: &'static str, status: &tonic::Status) -> CriError {
+        CriError { call, code: status.code(), message: status.message().to_owned() }
+    }
     /// The sandbox, container or image is gone: for a removal this is success.
     pub fn is_not_found(&self) -> bool {
         self.code == Code::NotFound || self.message.contains("not found")
@@ -44,11 +47,23 @@ impl CriError {
     }
 }
 
+/// What a runtime can do. One that is too old to say can do none of it, and would pass over being asked to.
+#[derive(Debug, Clone, Default)]
+pub struct Features {
+    /// The handlers that can give a pod a user namespace; the default one has the empty name.
+    pub user_namespaces: Vec<String>,
+    /// It honours `supplementalGroupsPolicy: Strict`.
+    pub supplemental_groups_policy: bool,
+    /// What it unpacks images with, such as `overlayfs`.
+    pub snapshotter: String,
+}
+
 /// A runtime behind a Unix socket. Clones share one connection, which dials again by itself.
 #[derive(Debug, Clone)]
 pub struct Cri {
     runtime: RuntimeServiceClient<Channel>,
     images: ImageServiceClient<Channel>,
+    pub(crate) channel: Channel,
 }
 
 fn request<T>(message: T, timeout: Duration) -> Request<T> {
@@ -66,11 +81,7 @@ macro_rules! call {
         // The server is asked to keep the deadline; a runtime that hangs does not.
         match tokio::time::timeout(timeout + Duration::from_secs(5), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(CriError {
-                call: stringify!($name),
-                code: status.code(),
-                message: status.message().to_owned(),
-            }),
+            Ok(Err(status)) => Err(CriError::of(stringify!($name), &status)),
             Err(_) => Err(CriError {
                 call: stringify!($name),
                 code: Code::DeadlineExceeded,
@@ -92,7 +103,8 @@ impl Cri {
         let channel = endpoint.connect_timeout(Duration::from_secs(5)).connect_lazy();
         Ok(Cri {
             runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES),
-            images: ImageServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES),
+            images: ImageServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES),
+            channel,
         })
     }
 
@@ -107,9 +119,23 @@ impl Cri {
         Ok(answer.status.map(|status| status.conditions).unwrap_or_default())
     }
 
-    /// Makes a pod's namespaces and network; gives the sandbox's id.
-    pub async fn run_pod_sandbox(&self, config: PodSandboxConfig) -> Result<String, CriError> {
-        let message = RunPodSandboxRequest { config: Some(config), runtime_handler: String::new() };
+    /// Asks what this runtime can do.
+    pub async fn features(&self) -> Result<Features, CriError> {
+        let status = call!(self.runtime, status, StatusRequest { verbose: false }, CALL_TIMEOUT)?;
+        let able = |handler: &RuntimeHandler| handler.features.is_some_and(|has| has.user_namespaces);
+        // containerd names the folder after the plug-in: `io.containerd.snapshotter.v1.overlayfs`.
+        let images =
+            self.image_fs_info().await?.into_iter().find_map(|usage| usage.fs_id).unwrap_or_default();
+        Ok(Features {
+            user_namespaces: status.runtime_handlers.into_iter().filter(able).map(|one| one.name).collect(),
+            supplemental_groups_policy: status.features.is_some_and(|has| has.supplemental_groups_policy),
+            snapshotter: images.mountpoint.rsplit('.').next().unwrap_or_default().to_owned(),
+        })
+    }
+
+    /// Makes a pod's namespaces and network; gives the sandbox's id. An empty `handler` is the default one.
+    pub async fn run_pod_sandbox(&self, config: PodSandboxConfig, handler: &str) -> Result<String, CriError> {
+        let message = RunPodSandboxRequest { config: Some(config), runtime_handler: handler.to_owned() };
         Ok(call!(self.runtime, run_pod_sandbox, message, CALL_TIMEOUT * 2)?.pod_sandbox_id)
     }
 
@@ -240,6 +266,14 @@ impl Cri {
     pub async fn image_status(&self, image: &str) -> Result<Option<Image>, CriError> {
         let message = ImageStatusRequest { image: Some(spec(image)), verbose: false };
         Ok(call!(self.images, image_status, message, CALL_TIMEOUT)?.image)
+    }
+
+    /// The name of the snapshot that holds all layers of an image.
+    pub(crate) async fn chain_id(&self, image: &str) -> Result<String, CriError> {
+        let message = ImageStatusRequest { image: Some(spec(image)), verbose: true };
+        let answer = call!(self.images, image_status, message, CALL_TIMEOUT)?;
+        let info = answer.info.get("info").and_then(|text| text.parse::<serde_json::Value>().ok());
+        info.and_then(|info| info["chainID"].as_str().map(str::to_owned)).ok_or_else(|| empty("image_status"))
     }
 
     /// Fetches an image from its registry; gives the reference to start containers from.

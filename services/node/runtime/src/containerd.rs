@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::import::Importer;
 use crate::{Cri, PAUSE_IMAGE};
 
 /// How long a fresh containerd may take until it answers; a cold disk has been seen to need ten.
@@ -25,6 +26,16 @@ const STOP_WITHIN: Duration = Duration::from_secs(10);
 /// Pause before a dead containerd is started again, so that a broken one does not spin.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
+/// Runtimes beside runc that a RuntimeClass may name where they are installed: handler, program, type of shim.
+const HANDLERS: [(&str, &str, &str); 5] = [
+    ("crun", "crun", RUNC_SHIM),
+    ("youki", "youki", RUNC_SHIM),
+    ("nvidia", "nvidia-container-runtime", RUNC_SHIM),
+    ("runsc", "containerd-shim-runsc-v1", "io.containerd.runsc.v1"),
+    ("kata", "containerd-shim-kata-v2", "io.containerd.kata.v2"),
+];
+const RUNC_SHIM: &str = "io.containerd.runc.v2";
+
 #[derive(Debug, Clone)]
 pub struct ContainerdConfig {
     /// Images and snapshots; kept over restarts.
@@ -33,12 +44,13 @@ pub struct ContainerdConfig {
     pub state: PathBuf,
     /// Where clients dial.
     pub socket: PathBuf,
-    /// Where its configuration and its log go.
+    /// Where its configuration and its log go. Mirrors and CAs of registries are read from `certs.d` beside the
+    /// former, as `<host>/hosts.toml`.
     pub config_file: PathBuf,
     pub log_file: PathBuf,
     pub cni_conf_dir: PathBuf,
     pub cni_bin_dir: PathBuf,
-    /// Tars to import once it is up.
+    /// Tars to import once it is up, and as they come.
     pub images_dir: PathBuf,
     /// Where containerd, its shims and `ctr` are looked for, as in PATH.
     pub search_path: String,
@@ -110,12 +122,10 @@ impl Containerd {
             supervised.await;
             drop(running);
         });
-        match crate::images::import_folder(&config.socket, &config.images_dir).await {
-            Ok(_) => {}
-            Err(cause) => {
-                tracing::warn!(folder = %config.images_dir.display(), %cause, "images folder is not readable")
-            }
-        }
+        let mut importer = Importer::new(&config.socket, &config.images_dir, facts.snapshotter());
+        importer.import_new().await;
+        let importing = stop.clone().run_until_cancelled_owned(importer.run());
+        tasks.spawn(async move { importing.await.unwrap_or_default() });
         Ok(Containerd { socket: config.socket, stop, ended })
     }
 
@@ -139,6 +149,10 @@ struct MachineFacts {
 }
 
 impl MachineFacts {
+    fn snapshotter(self) -> &'static str {
+        if self.overlayfs { "overlayfs" } else { "native" }
+    }
+
     fn detect(root: &Path) -> MachineFacts {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         MachineFacts {
@@ -175,7 +189,7 @@ fn try_overlay(root: &Path) -> io::Result<()> {
 /// The text of config.toml.
 fn configuration(config: &ContainerdConfig, facts: MachineFacts) -> String {
     let quoted = |path: &Path| serde_json::Value::from(path.display().to_string()).to_string();
-    let snapshotter = if facts.overlayfs { "overlayfs" } else { "native" };
+    let snapshotter = facts.snapshotter();
     format!(
         r#"# Written by the node agent at every start; changes are lost.
 version = 2
@@ -212,6 +226,9 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
       runtime_type = "io.containerd.runc.v2"
       [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
         SystemdCgroup = false
+{handlers}
+  [plugins."io.containerd.grpc.v1.cri".registry]
+    config_path = {registries}
 
   [plugins."io.containerd.grpc.v1.cri".cni]
     bin_dir = {cni_bin}
@@ -222,12 +239,30 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
         state = quoted(&config.state),
         socket = quoted(&config.socket),
         opt = quoted(&config.root.join("opt")),
+        handlers = handlers(&config.search_path),
+        registries = quoted(&config.config_file.with_file_name("certs.d")),
         restrict = facts.restrict_oom_score_adj,
         // Its profile loader needs apparmor_parser, which a minimal machine lacks.
         no_apparmor = !Path::new("/sbin/apparmor_parser").exists(),
         cni_bin = quoted(&config.cni_bin_dir),
         cni_conf = quoted(&config.cni_conf_dir),
     )
+}
+
+/// The sections of config.toml for those of [`HANDLERS`] that this machine has.
+fn handlers(search_path: &str) -> String {
+    let mut text = String::new();
+    for (name, program, shim) in HANDLERS {
+        if !std::env::split_paths(search_path).any(|folder| folder.join(program).is_file()) {
+            continue;
+        }
+        let section = format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name}"#);
+        text += &format!("    [{section}]\n      runtime_type = \"{shim}\"\n");
+        if shim == RUNC_SHIM {
+            text += &format!("      [{section}.options]\n        BinaryName = \"{program}\"\n");
+        }
+    }
+    text
 }
 
 fn spawn(config: &ContainerdConfig) -> Result<Child, ContainerdError> {

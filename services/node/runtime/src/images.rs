@@ -1,14 +1,13 @@
 //! Images that need no registry.
 //!
-//! [`demo`] and [`pause`] assemble OCI archives from files of this machine; [`import_folder`] loads every
-//! tar of a folder, whoever put it there. The archives are deterministic: the same input gives the same
+//! [`demo`] and [`pause`] assemble OCI archives from files of this machine, for a node's images
+//! folder. The archives are deterministic: the same input gives the same
 //! digest, so that a node that has the image is not asked to unpack it again.
 //!
 //! Not here: pulling from a registry, which is containerd's work.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -143,51 +142,6 @@ pub async fn demo_of_this_machine(version: u32) -> io::Result<Archive> {
         return Err(io::Error::other(format!("{BUSYBOX} --list names no applets")));
     }
     demo(version, &binary, &applets)
-}
-
-/// Imports every `*.tar` of `folder` into the containerd at `socket`, in the order of their names.
-///
-/// Gives the files that could not be imported, each with a reason of one line; they keep nobody else back.
-pub async fn import_folder(socket: &Path, folder: &Path) -> io::Result<Vec<(PathBuf, String)>> {
-    let mut tars = Vec::new();
-    let mut entries = match tokio::fs::read_dir(folder).await {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
-    while let Some(entry) = entries.next_entry().await? {
-        if entry.path().extension().is_some_and(|extension| extension == "tar") {
-            tars.push(entry.path());
-        }
-    }
-    tars.sort();
-    let mut failed = Vec::new();
-    for tar in tars {
-        if let Err(reason) = import(socket, &tar).await {
-            tracing::warn!(file = %tar.display(), reason, "image archive was not imported");
-            failed.push((tar, reason));
-        }
-    }
-    Ok(failed)
-}
-
-/// Imports one archive with the `ctr` that ships with containerd.
-async fn import(socket: &Path, tar: &Path) -> Result<(), String> {
-    let mut command = Command::new("ctr");
-    command.arg("--address").arg(socket).args(["--namespace", "k8s.io", "images", "import"]);
-    let output = command
-        .arg(tar)
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output()
-        .await
-        .map_err(|cause| format!("ctr does not start: {cause}"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let line = said.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("ctr failed without a word");
-    Err(line.trim().to_owned())
 }
 
 /// A filesystem layer being written.

@@ -2,7 +2,8 @@
 //!
 //! Start at [`Cri`], the client that the kubelet holds. [`Containerd`] writes the configuration of a private
 //! containerd, starts it, and starts it again when it dies. [`images`] assembles the pause and demo images
-//! on the spot and imports every tar of a node's images folder.
+//! on the spot; `import` loads every tar of a node's images folder. `native` makes up for what the CRI of an old
+//! containerd lacks.
 //!
 //! Not here: which containers should run, and when to pull or restart (`node-kubelet`); pod addresses
 //! (containerd calls the CNI plug-ins that `node-network` configures).
@@ -10,6 +11,8 @@
 mod client;
 mod containerd;
 pub mod images;
+mod import;
+mod native;
 mod sweep;
 
 /// The messages of `runtime.v1`, generated from `proto/cri/v1/runtime.proto`.
@@ -18,8 +21,9 @@ pub mod cri {
     tonic::include_proto!("runtime.v1");
 }
 
-pub use client::{Cri, CriError};
+pub use client::{Cri, CriError, Features};
 pub use containerd::{Containerd, ContainerdConfig, ContainerdError};
+pub use native::{Exits, ImageView};
 pub use sweep::sweep;
 
 /// The image every sandbox starts from; [`images::pause`] makes it.

@@ -46,7 +46,7 @@ fn sandbox(folder: &Path) -> PodSandboxConfig {
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: CGROUP.into(),
             security_context: Some(security),
-            sysctls: HashMap::new(),
+            ..LinuxPodSandboxConfig::default()
         }),
         ..PodSandboxConfig::default()
     }
@@ -129,7 +129,7 @@ async fn live(cri: &Cri, folder: &Path) -> Result<(), Box<dyn std::error::Error>
     assert!(cri.image_status("roadstead.local/demo:1").await?.is_some());
     assert!(cri.image_status("roadstead.local/absent:1").await?.is_none());
 
-    let first = cri.run_pod_sandbox(sandbox(folder)).await?;
+    let first = cri.run_pod_sandbox(sandbox(folder), "").await?;
     let id = cri.create_container(&first, container(), sandbox(folder)).await?;
     cri.start_container(&id).await?;
     assert_eq!(cri.container_status(&id).await?.state(), ContainerState::ContainerRunning);
@@ -159,6 +159,6 @@ async fn live(cri: &Cri, folder: &Path) -> Result<(), Box<dyn std::error::Error>
 
     let mut second = sandbox(folder);
     second.metadata.get_or_insert_default().attempt = 1;
-    cri.run_pod_sandbox(second).await?;
+    cri.run_pod_sandbox(second, "").await?;
     Ok(())
 }

@@ -1,0 +1,111 @@
+//! A CSI volume's whole life. The test plays the driver's attacher and resizer.
+
+use std::fs;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::driver::{Driver, NAME, SOCKET};
+use crate::rig::{DEFAULT, NODE, Rig, VOLUMES, pod};
+use crate::server::{API_SERVER, get};
+
+const CSI_NODE: &str = "/apis/storage.k8s.io/v1/csinodes/n1";
+const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
+
+pub async fn a_driver_serves_pods_and_gets_its_volumes_back(rig: &mut Rig) {
+    let driver = Driver::serve(&rig.config.root_dir, &rig.folder("disks"));
+    registers(rig, &driver).await;
+    let uid = mounts_once_attached(rig, &driver).await;
+    tokio::join!(grows(rig, &driver), serves_inline_volumes(rig, &driver));
+    is_cleaned_up_after_a_restart(rig, &driver, &uid).await;
+    fs::remove_file(rig.config.root_dir.join(SOCKET)).unwrap();
+    rig.until(CSI_NODE, "/spec/drivers/0", Value::Null).await;
+}
+
+async fn registers(rig: &Rig, driver: &Driver) {
+    let spec = json!({
+        "podInfoOnMount": true, "requiresRepublish": true, "fsGroupPolicy": "File",
+        "volumeLifecycleModes": ["Persistent", "Ephemeral"], "tokenRequests": [{ "audience": "vault" }],
+    });
+    rig.create("/apis/storage.k8s.io/v1/csidrivers", NAME, json!({ "spec": spec })).await;
+    rig.eventually("the driver is registered", async || driver.heard("registered true") > 0).await;
+    let entry =
+        json!({ "name": NAME, "nodeID": "i-1", "topologyKeys": ["rack"], "allocatable": { "count": 8 } });
+    assert_eq!(rig.field(CSI_NODE, "/spec/drivers").await, json!([entry]));
+    assert_eq!(rig.field(NODE, "/metadata/labels/rack").await, "r7");
+}
+
+/// Leaves the pod `first` running, and gives its uid.
+async fn mounts_once_attached(rig: &Rig, driver: &Driver) -> String {
+    rig.create(&format!("{DEFAULT}/secrets"), "luks", json!({ "stringData": { "key": "sesame" } })).await;
+    let source = json!({ "driver": NAME, "volumeHandle": "d1", "nodeStageSecretRef": { "namespace": "default", "name": "luks" } });
+    let volume = rig.claim("csi", json!({ "spec": { "csi": source } })).await;
+    let uid = rig.create_pod_with("first", volume.clone()).await;
+    rig.create_pod_with("second", volume).await;
+    rig.until(NODE, "/status/volumesInUse/0", format!("kubernetes.io/csi/{NAME}^d1")).await;
+    rig.until(ATTACHMENTS, "/items/0/spec/nodeName", "n1").await;
+    assert_eq!(driver.heard("stage"), 0);
+    let name = rig.field(ATTACHMENTS, "/items/0/metadata/name").await;
+    let attached = json!({ "status": { "attached": true, "attachmentMetadata": { "device": "sdb" } } });
+    rig.patch(&format!("{ATTACHMENTS}/{}/status", name.as_str().unwrap()), attached).await;
+
+    assert_eq!(rig.sh("first", "echo rows > /v/table; stat -c %g /v/table").await, "2000");
+    assert_eq!(rig.sh("second", "cat /v/table").await, "rows");
+    assert!(driver.heard("stage d1 at sdb with sesame") > 0);
+    let (_, metrics) = get(rig, API_SERVER, "/metrics").await;
+    let line = "kubelet_volume_stats_used_bytes{namespace=\"default\",persistentvolumeclaim=\"csi\"} 30\n";
+    assert_eq!(metrics.matches(line).count(), 1, "{metrics}");
+    rig.delete_pod("second").await;
+    assert_eq!((driver.heard("unpublish d1"), driver.heard("unstage")), (1, 0), "the other pod still has it");
+    uid
+}
+
+async fn grows(rig: &Rig, driver: &Driver) {
+    let claim = format!("{DEFAULT}/persistentvolumeclaims/csi/status");
+    rig.patch(&format!("{VOLUMES}/csi"), json!({ "spec": { "capacity": { "storage": "2Gi" } } })).await;
+    rig.patch(
+        &claim,
+        json!({ "status": { "conditions": [{ "type": "FileSystemResizePending", "status": "True" }] } }),
+    )
+    .await;
+    rig.until(&claim, "/status/capacity/storage", "2Gi").await;
+    assert!(driver.heard("expand to 2 GiB") > 0);
+    assert_eq!(rig.field(&claim, "/status/conditions/0").await, Value::Null);
+    assert!(driver.heard("publish for first") > 1, "it is published again, as the driver asks");
+}
+
+async fn serves_inline_volumes(rig: &Rig, driver: &Driver) {
+    fs::write(rig.folder("disks/keys").join("key"), "k").unwrap();
+    rig.create_pod_with(
+        "inline",
+        json!({ "csi": { "driver": NAME, "volumeAttributes": { "disk": "keys" } } }),
+    )
+    .await;
+    assert_eq!(rig.sh("inline", "cat /v/key").await, "k");
+    rig.delete_pod("inline").await;
+    assert_eq!(driver.heard("unpublish csi-"), 1);
+}
+
+async fn is_cleaned_up_after_a_restart(rig: &mut Rig, driver: &Driver, uid: &str) {
+    rig.kubelet.stop(Duration::from_secs(60)).await;
+    rig.api
+        .call(http::Method::DELETE, &format!("{}?gracePeriodSeconds=0", pod("first")), None)
+        .await
+        .unwrap();
+    driver.lies.store(true, Ordering::SeqCst);
+    rig.restart(json!({})).await;
+    rig.eventually("a whole clean-up has met the mount", async || driver.heard("lie") > 1).await;
+    assert_eq!(driver.heard("unstage"), 0);
+    assert!(rig.field(NODE, "/status/volumesInUse/0").await.is_string(), "it must not be detached");
+
+    driver.lies.store(false, Ordering::SeqCst);
+    let left = [format!("pods/{uid}"), format!("logs/pods/default_first_{uid}")];
+    rig.eventually("the pod's folders go", async || {
+        !left.iter().any(|one| rig.config.root_dir.join(one).exists())
+    })
+    .await;
+    assert_eq!(driver.heard("unstage d1"), 1);
+    rig.until(NODE, "/status/volumesInUse", Value::Null).await;
+    assert_eq!(fs::read_to_string(rig.folder("disks").join("d1/table")).unwrap(), "rows\n");
+}

@@ -1,0 +1,115 @@
+//! Pods that the node ends: for their own limits, for its shortages, for its shutdown.
+//!
+//! The node has 512 MiB of memory and a disk of 64 MiB, so the machine itself is never short.
+
+use serde_json::{Value, json};
+
+use crate::rig::{Rig, condition, pod};
+
+pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &Rig) {
+    let limited = json!({ "limits": { "ephemeral-storage": "1Mi" } });
+    let uid = start(rig, "verbose", "head -c 2000000 /dev/zero", json!({}), limited).await;
+    start(rig, "hoarder", "head -c 2000000 /dev/zero > /v/x", json!({ "sizeLimit": "1Mi" }), json!({})).await;
+    failed(rig, "verbose", "Evicted", "exceeds the total limit of containers 1Mi").await;
+    let status =
+        failed(rig, "hoarder", "Evicted", "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\"").await;
+    assert_eq!(condition(&status, "DisruptionTarget"), Value::Null);
+    let log = rig.config.root_dir.join(format!("logs/pods/default_verbose_{uid}/main/0.log"));
+    let own = [("io.kubernetes.pod.uid".to_owned(), uid)];
+    let freed =
+        async || !log.exists() && rig.cri.list_containers(own.clone().into()).await.unwrap().is_empty();
+    rig.eventually("its log and its container go", freed).await;
+}
+
+/// Leaves the pod `critical` running.
+pub async fn whoever_causes_a_shortage_is_evicted(rig: &mut Rig) {
+    rig.create_pod("modest", json!({}), json!({})).await;
+    says_when_it_ends(rig, "critical", "system-node-critical", "0").await;
+    rig.until(&pod("modest"), "/status/phase", "Running").await;
+    start(rig, "glutton", "dd if=/dev/zero bs=300M count=1 | sleep 999", json!({}), json!({})).await;
+    let status =
+        failed(rig, "glutton", "Evicted", "low on resource: memory. Threshold quantity: 192Mi").await;
+    assert_eq!(condition(&status, "DisruptionTarget")["reason"], "TerminationByKubelet");
+    rig.until_condition("MemoryPressure", "True").await;
+    rig.create_pod("late", json!({}), json!({})).await;
+    failed(rig, "late", "Evicted", "The node had condition: [MemoryPressure]").await;
+
+    // A digest among its names is what a pull leaves.
+    let pulled = format!("example.com/demo@sha256:{}", "1".repeat(64));
+    let mut ctr = std::process::Command::new("ctr");
+    ctr.arg("-a").arg(&rig.config.cri_socket).args([
+        "-n",
+        "k8s.io",
+        "images",
+        "tag",
+        "roadstead.local/demo:2",
+        &pulled,
+    ]);
+    assert!(ctr.status().unwrap().success());
+    let has = async |name: &str| rig.cri.image_status(name).await.unwrap().is_some();
+    rig.eventually("the image is known by its digest", async || has(&pulled).await).await;
+    let burstable = json!({ "requests": { "memory": "1Mi" } });
+    start(rig, "filler", "dd if=/dev/zero of=/v/x bs=1M count=48", json!({}), burstable).await;
+    failed(rig, "filler", "Evicted", "low on resource: ephemeral-storage").await;
+    rig.until_condition("DiskPressure", "True").await;
+    assert_eq!(
+        (has(&pulled).await, has("roadstead.local/demo:3").await),
+        (false, true),
+        "imported images stay"
+    );
+    let freed =
+        async || node_volumes::disk_usage(&rig.config.root_dir).is_ok_and(|used| used.bytes < 8 << 20);
+    rig.eventually("the disk is free again", freed).await;
+
+    // Why it goes shows that it has outlived both shortages.
+    rig.restart(json!({ "evictionSoft": { "pid.available": "1G" }, "evictionSoftGracePeriod": { "pid.available": "200ms" } })).await;
+    failed(rig, "modest", "Evicted", "low on resource: pids").await;
+    rig.until_condition("PIDPressure", "True").await;
+}
+
+pub async fn critical_pods_are_the_last_to_end_at_shutdown(rig: &mut Rig) {
+    rig.restart(json!({ "shutdownGracePeriod": "2m", "shutdownGracePeriodCriticalPods": "1m" })).await;
+    rig.until_condition("PIDPressure", "False").await;
+    says_when_it_ends(rig, "ordinary", "", "0.5").await;
+    rig.kubelet.shut_down().await;
+    assert_eq!(std::fs::read_to_string(rig.folder("ends").join("order")).unwrap(), "ordinary\ncritical\n");
+    for name in ["ordinary", "critical"] {
+        failed(rig, name, "Terminated", "imminent node shutdown").await;
+    }
+    rig.until_condition("Ready", "False").await;
+    rig.create_pod("too-late", json!({}), json!({})).await;
+    failed(rig, "too-late", "NodeShutdown", "the node is shutting down").await;
+}
+
+/// A pod with an emptyDir at `/v` that runs `script` and stays.
+async fn start(rig: &Rig, name: &str, script: &str, empty_dir: Value, resources: Value) -> String {
+    let command = json!(["sh", "-c", format!("trap 'exit 1' TERM; {script} & sleep 999 & wait")]);
+    let container = json!({ "command": command, "resources": resources, "volumeMounts": [{ "name": "v", "mountPath": "/v" }] });
+    rig.create_pod(name, json!({ "volumes": [{ "name": "v", "emptyDir": empty_dir }] }), container).await
+}
+
+async fn says_when_it_ends(rig: &Rig, name: &str, class: &str, takes_s: &str) {
+    let folder = rig.folder("ends");
+    let script = format!(
+        "trap 'sleep {takes_s}; echo {name} >> /v/order; exit 1' TERM; touch /v/{name}; sleep 999 & wait"
+    );
+    let spec =
+        json!({ "priorityClassName": class, "volumes": [{ "name": "v", "hostPath": { "path": folder } }] });
+    rig.create_pod(
+        name,
+        spec,
+        json!({ "command": ["sh", "-c", script], "volumeMounts": [{ "name": "v", "mountPath": "/v" }] }),
+    )
+    .await;
+    rig.eventually("it listens for its signal", async || folder.join(name).exists()).await;
+}
+
+async fn failed(rig: &Rig, name: &str, reason: &str, words: &str) -> Value {
+    rig.until(&pod(name), "/status/phase", "Failed").await;
+    let status = rig.field(&pod(name), "/status").await;
+    assert!(
+        status["reason"] == reason && status["message"].as_str().unwrap().contains(words),
+        "{name}: {status}"
+    );
+    status
+}

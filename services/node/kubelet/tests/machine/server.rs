@@ -1,0 +1,129 @@
+//! The kubelet's API as monitoring and `kubectl logs` use it.
+
+use base_net::pki::{Profile, YEAR};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::rig::{DEFAULT, NODE, Rig};
+
+pub const API_SERVER: Who<'static> = Who::Certificate("kube-apiserver-kubelet-client", "none");
+
+#[derive(Debug, Clone, Copy)]
+pub enum Who<'a> {
+    Nobody,
+    /// A name and a group.
+    Certificate(&'a str, &'a str),
+    Token(&'a str),
+}
+
+pub async fn figures_are_served_to_whoever_may_read_them(rig: &Rig) {
+    let token = scrapers_token(rig).await;
+    for (who, path, expected) in [
+        (Who::Nobody, "/healthz", 200),
+        (Who::Nobody, "/metrics", 401),
+        (Who::Token("invented"), "/metrics", 401),
+        (Who::Token(&token), "/metrics/resource", 200),
+        (Who::Token(&token), "/stats/summary", 403),
+        (Who::Token(&token), "/pods", 200),
+        (Who::Token(&token), "/exec/default/busy/main?command=id&output=1", 403),
+        (Who::Certificate("ann", "scrapers"), "/metrics", 200),
+        (Who::Certificate("ann", "others"), "/metrics", 403),
+        (Who::Certificate("ann", "kubeadm:cluster-admins"), "/metrics", 403),
+    ] {
+        assert_eq!(get(rig, who, path).await.0, expected, "{who:?} {path}");
+    }
+    assert_eq!(rig.field(NODE, "/status/allocatable/memory").await, "256Mi");
+
+    let container = json!({
+        "command": ["sh", "-c", "trap exit TERM; while :; do usleep 20000; done"],
+        "resources": { "limits": { "memory": "64Mi" } },
+        "volumeMounts": [{ "name": "v", "mountPath": "/v" }],
+    });
+    rig.create_pod("busy", json!({ "volumes": [{ "name": "v", "emptyDir": {} }] }), container).await;
+    rig.sh("busy", "head -c 4194304 /dev/zero | tee /dev/shm/x > /v/x").await;
+    let summary = async || {
+        let summary: Value = serde_json::from_str(&get(rig, API_SERVER, "/stats/summary").await.1).unwrap();
+        summary["pods"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|pod| pod["podRef"]["name"] == "busy")
+            .unwrap()
+            .clone()
+    };
+    rig.eventually("the CPU is in use", async || {
+        summary().await["containers"][0]["cpu"]["usageNanoCores"].as_u64() > Some(0)
+    })
+    .await;
+    let busy = summary().await;
+    assert!(busy["containers"][0]["memory"]["workingSetBytes"].as_u64() > Some(4 << 20), "{busy}");
+    assert_eq!(
+        (&busy["volume"][0]["usedBytes"], &busy["network"]["name"]),
+        (&json!(4 << 20), &json!("eth0"))
+    );
+    for (path, start, part) in [
+        ("/metrics/resource", "container_cpu_usage_seconds_total{container=\"main\"", "pod=\"busy\""),
+        ("/metrics/resource", "node_memory_working_set_bytes ", ""),
+        ("/metrics/cadvisor", "container_spec_memory_limit_bytes{container=\"main\"", "} 67108864 "),
+        ("/metrics/cadvisor", "container_network_receive_bytes_total", "pod=\"busy\""),
+    ] {
+        let (_, page) = get(rig, Who::Token(&token), path).await;
+        assert!(page.lines().any(|line| line.starts_with(start) && line.contains(part)), "{start} in {page}");
+    }
+    rig.delete_pod("busy").await;
+}
+
+pub async fn a_large_log_is_rotated(rig: &Rig) {
+    let uid = rig.create_pod("talker", json!({}), json!({})).await;
+    rig.sh("talker", "head -c 10600000 /dev/zero > /proc/1/fd/1").await;
+    let folder = rig.config.root_dir.join(format!("logs/pods/default_talker_{uid}/main"));
+    rig.eventually("there is a second file", async || folder.read_dir().unwrap().count() == 2).await;
+    let goes_on = async || {
+        rig.sh("talker", "echo after > /proc/1/fd/1").await;
+        let (_, log) = get(rig, API_SERVER, "/containerLogs/default/talker/main").await;
+        log.contains("after\n") && log.len() < 1 << 20
+    };
+    rig.eventually("the log goes on in it", goes_on).await;
+    rig.delete_pod("talker").await;
+    rig.eventually("the logs go with the pod", async || !folder.exists()).await;
+}
+
+/// The status code and the body.
+pub async fn get(rig: &Rig, who: Who<'_>, path: &str) -> (u16, String) {
+    let (identity, header) = match who {
+        Who::Nobody => (None, String::new()),
+        Who::Token(token) => (None, format!("Authorization: Bearer {token}\r\n")),
+        Who::Certificate(name, group) => {
+            let (common_name, organizations) = (name.into(), vec![group.into()]);
+            let profile =
+                Profile { common_name, organizations, client: true, lifetime: YEAR, ..Profile::default() };
+            (Some(rig.ca.issue(&profile).unwrap()), String::new())
+        }
+    };
+    let tls = base_net::tls::client(rig.ca.cert_pem(), identity.as_ref(), &["http/1.1"]).unwrap();
+    let stream = tokio::net::TcpStream::connect(rig.kubelet.address()).await.unwrap();
+    let mut stream =
+        tokio_rustls::TlsConnector::from(tls).connect("n1".try_into().unwrap(), stream).await.unwrap();
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n{header}\r\n").as_bytes()).await.unwrap();
+    let mut bytes = Vec::new();
+    // The server may end without TLS's goodbye.
+    let _ = stream.read_to_end(&mut bytes).await;
+    let text = String::from_utf8_lossy(&bytes);
+    (text.split(' ').nth(1).unwrap().parse().unwrap(), text.split_once("\r\n\r\n").unwrap().1.to_owned())
+}
+
+/// Of an account that, like the group `scrapers`, has the rights that monitoring usually gets.
+async fn scrapers_token(rig: &Rig) -> String {
+    const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+    let rule = json!({ "apiGroups": [""], "resources": ["nodes/metrics", "nodes/proxy"], "verbs": ["get"] });
+    rig.create(&format!("{RBAC}/clusterroles"), "scraper", json!({ "rules": [rule] })).await;
+    let binding = json!({
+        "roleRef": { "kind": "ClusterRole", "name": "scraper" },
+        "subjects": [{ "kind": "Group", "name": "scrapers" }, { "kind": "ServiceAccount", "namespace": "default", "name": "default" }],
+    });
+    rig.create(&format!("{RBAC}/clusterrolebindings"), "scraper", binding).await;
+    let answer = rig
+        .create(&format!("{DEFAULT}/serviceaccounts/default/token"), "default", json!({ "spec": {} }))
+        .await;
+    answer["status"]["token"].as_str().unwrap().to_owned()
+}

@@ -1,0 +1,118 @@
+//! Order, hooks, restarts, changes to a running pod, static pods.
+
+use serde_json::json;
+
+use super::node::{DEMO, Node, command, condition, container, id, idle};
+
+pub async fn containers_start_and_stop_in_order(node: &Node) {
+    let exec = |script: &str| json!({ "exec": { "command": command(script) } });
+    let stays = |name: &str| format!("trap 'note {name}-term; exit 0' TERM; note {name}; sleep 1000 & wait");
+    let sidecar = |name: &str, hooks| {
+        let probe =
+            json!({ "exec": { "command": command(&format!("heard {name}")) }, "timeoutSeconds": 100 });
+        container(
+            name,
+            &stays(name),
+            json!({ "restartPolicy": "Always", "startupProbe": probe, "lifecycle": hooks }),
+        )
+    };
+    let hooks = json!({
+        "postStart": exec("heard main; sleep 1; note post-start"),
+        "preStop": exec("heard early-hook; note pre-stop"),
+    });
+    let spec = json!({
+        "initContainers": [
+            sidecar("first", json!({ "preStop": exec("note early-hook") })),
+            container("init", "note init", json!({})),
+            sidecar("second", json!({ "preStop": { "sleep": { "seconds": 1 } } })),
+        ],
+        "containers": [
+            container("main", &stays("main"), json!({ "lifecycle": hooks })),
+            container("last", "trap 'exit 0' TERM; note last; sleep 1000 & wait", json!({})),
+        ],
+    });
+    let pod = node.run("order", spec).await;
+    assert!(condition(&pod, "Ready")["reason"].is_null(), "why it was not ready is taken back");
+    let up = "first init second main post-start last";
+    node.notes("order", up).await;
+    node.begin_deletion("order", 1000).await;
+    node.gone("order").await;
+    assert_eq!(node.journal("order"), format!("{up} early-hook pre-stop main-term second-term first-term"));
+}
+
+pub async fn a_crash_loop_backs_off(node: &Node) {
+    let main = container("main", "printf why > /dev/termination-log; exit 3", json!({}));
+    node.create("crash", json!({ "containers": [main] })).await;
+    let pod = node.waits("crash", "CrashLoopBackOff").await;
+    let last = &pod["status"]["containerStatuses"][0]["lastState"]["terminated"];
+    assert_eq!(
+        json!([pod["status"]["phase"], last["exitCode"], last["message"]]),
+        json!(["Running", 3, "why"])
+    );
+    node.change("crash", json!({ "activeDeadlineSeconds": 1 })).await;
+    assert_eq!(node.shows("crash", "/phase", "Failed").await["status"]["reason"], "DeadlineExceeded");
+}
+
+pub async fn rules_restart_one_container_or_all(node: &Node) {
+    for (name, action, journal) in
+        [("one", "Restart", "init main main"), ("all", "RestartAllContainers", "init main init main")]
+    {
+        let rules = json!([{ "action": action, "exitCodes": { "operator": "In", "values": [42] } }]);
+        let own = json!({ "restartPolicy": "Never", "restartPolicyRules": rules });
+        let main = container("main", "note main; if mkdir /out/once; then exit 42; fi", own);
+        let inits = [container("init", "note init", json!({}))];
+        node.create(name, json!({ "restartPolicy": "Never", "initContainers": inits, "containers": [main] }))
+            .await;
+        node.shows(name, "/phase", "Succeeded").await;
+        assert_eq!(node.journal(name), journal);
+    }
+}
+
+pub async fn a_running_pod_follows_its_spec(node: &Node) {
+    let env = json!([{ "name": "WORD", "valueFrom": { "fileKeyRef": { "volumeName": "out", "path": "env", "key": "A" } } }]);
+    let inits = [container("init", r#"echo "A='from-file'" > /out/env"#, json!({}))];
+    let first = node
+        .run(
+            "changing",
+            idle(json!({ "env": env }), json!({ "initContainers": inits, "restartPolicy": "Never" })),
+        )
+        .await;
+
+    let debugger = container(
+        "debug",
+        "note $(tr '\\0' '\\n' < /proc/1/environ | grep WORD)",
+        json!({ "targetContainerName": "main" }),
+    );
+    node.change("changing", json!({ "ephemeralContainers": [debugger] })).await;
+    node.shows("changing", "/ephemeralContainerStatuses/0/state/terminated/exitCode", 0).await;
+    assert_eq!(node.journal("changing"), "WORD=from-file", "it sees its target's processes");
+
+    // Another image is started whatever the restart policy says, and a wrong one can be put right.
+    node.change("changing", json!({ "containers": [{ "name": "main", "image": "Not An Image" }] })).await;
+    node.waits("changing", "InvalidImageName").await;
+    node.change("changing", json!({ "containers": [{ "name": "main", "image": DEMO }] })).await;
+    let second = node.ready("changing").await;
+    assert_ne!(id(&second, 0), id(&first, 0));
+    assert_eq!(condition(&second, "Ready")["observedGeneration"], 4);
+}
+
+pub async fn static_pods_follow_their_files(node: &Node) {
+    let write = |version: &str| {
+        let script = format!("trap 'note {version}-term; exit 0' TERM; note {version}; sleep 1000 & wait");
+        let volumes = json!([{ "name": "out", "hostPath": { "path": node.folder.join("out/static") } }]);
+        let spec = json!({ "volumes": volumes, "containers": [container("main", &script, json!({}))] });
+        let pod =
+            json!({ "kind": "Pod", "metadata": { "name": "static", "namespace": "blue" }, "spec": spec });
+        node.write("kubelet/manifests/static.json", &pod.to_string());
+    };
+    write("v1");
+    let mirror = node.ready("static-n1").await;
+    assert_eq!(mirror["metadata"]["ownerReferences"][0]["kind"], "Node");
+    node.begin_deletion("static-n1", 30).await;
+    node.until("static-n1", "replaced", |pod| pod["metadata"]["uid"] != mirror["metadata"]["uid"]).await;
+    assert_eq!(id(&node.ready("static-n1").await, 0), id(&mirror, 0), "deleting a mirror stops nothing");
+    write("v2");
+    node.notes("static", "v1 v1-term v2").await;
+    node.shell("rm kubelet/manifests/static.json");
+    node.gone("static-n1").await;
+}

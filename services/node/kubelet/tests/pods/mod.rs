@@ -1,0 +1,45 @@
+//! What a pod's spec can ask for, and what a node must live through, on a real containerd.
+//!
+//! Every case has pods of its own, and all cases run at once on one node. Containers note what happens to them in
+//! `/out/journal`, a file of the test's.
+
+mod images;
+mod lifecycle;
+mod node;
+mod probes;
+mod resources;
+mod security;
+mod survival;
+
+use futures::FutureExt;
+use futures::future::join_all;
+
+#[test]
+fn pods_get_what_they_ask_for() {
+    node::on_a_node("pods::pods_get_what_they_ask_for", async |node| {
+        join_all([
+            lifecycle::containers_start_and_stop_in_order(node).boxed_local(),
+            lifecycle::a_crash_loop_backs_off(node).boxed_local(),
+            lifecycle::rules_restart_one_container_or_all(node).boxed_local(),
+            lifecycle::a_running_pod_follows_its_spec(node).boxed_local(),
+            lifecycle::static_pods_follow_their_files(node).boxed_local(),
+            probes::every_kind_of_probe_says_yes_and_no(node).boxed_local(),
+            probes::the_unhealthy_are_restarted(node).boxed_local(),
+            security::a_restricted_pod_is_held_to_its_context(node).boxed_local(),
+            security::a_privileged_pod_has_the_machine(node).boxed_local(),
+            security::what_cannot_be_kept_is_refused(node).boxed_local(),
+            resources::containers_are_resized_in_place(node).boxed_local(),
+            resources::a_pod_shares_its_own_limits(node).boxed_local(),
+            images::a_private_image_is_for_those_with_its_secret(node).boxed_local(),
+            images::an_image_is_a_volume(node).boxed_local(),
+        ])
+        .await;
+        // Alone, since it fills the node.
+        resources::a_full_node_defers_refuses_and_preempts(node).await;
+    });
+}
+
+#[test]
+fn a_node_survives() {
+    node::on_a_node("pods::a_node_survives", survival::one_blow_after_another);
+}

@@ -1,0 +1,121 @@
+//! Probes, and hooks by HTTP.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base_net::pki::{Ca, Profile, YEAR};
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt, Full};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+
+use super::node::{IDLE, Node, command, container};
+
+pub async fn every_kind_of_probe_says_yes_and_no(node: &Node) {
+    let healthy = Arc::new(AtomicBool::new(true));
+    let (plain, secure) = (serve(healthy.clone(), false).await, serve(healthy.clone(), true).await);
+    let tcp = TcpListener::bind("127.0.0.1:7001").await.unwrap();
+    let headers = json!([{ "name": "X-Word", "value": "please" }]);
+    let probes = [
+        ("http", json!({ "httpGet": { "port": "web", "path": "/moved", "httpHeaders": headers } })),
+        ("https", json!({ "httpGet": { "port": secure, "scheme": "HTTPS", "httpHeaders": headers } })),
+        ("grpc", json!({ "grpc": { "port": plain } })),
+        ("tcp", json!({ "tcpSocket": { "port": 7001 } })),
+        // Says no by being late.
+        ("exec", json!({ "exec": { "command": command("test ! -e $(FLAG) || exec sleep 1000") } })),
+    ];
+    let containers = probes.map(|(name, mut probe)| {
+        crate::api::merge(
+            &mut probe,
+            &json!({ "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 2 }),
+        );
+        let more = json!({
+            "readinessProbe": probe,
+            "ports": [{ "name": "web", "containerPort": plain }],
+            "env": [{ "name": "FLAG", "value": "/out/ill" }],
+            // Answered with 500 for want of the word, which is no failure of a hook.
+            "lifecycle": { "postStart": { "httpGet": { "port": plain } } },
+        });
+        container(name, IDLE, more)
+    });
+    node.run("probed", json!({ "hostNetwork": true, "containers": containers })).await;
+    healthy.store(false, Ordering::Relaxed);
+    drop(tcp);
+    node.write("out/probed/ill", "");
+    let only_unready =
+        |one: &Value| one["ready"] == false && one["started"] == true && one["restartCount"] == 0;
+    node.until("probed", "unready", |pod| {
+        pod["status"]["containerStatuses"].as_array().unwrap().iter().all(only_unready)
+    })
+    .await;
+    node.begin_deletion("probed", 0).await;
+}
+
+pub async fn the_unhealthy_are_restarted(node: &Node) {
+    let nobody = json!({ "tcpSocket": { "port": 1 }, "periodSeconds": 1, "failureThreshold": 2, "terminationGracePeriodSeconds": 1 });
+    let containers = [
+        container("dead", IDLE, json!({ "livenessProbe": nobody })),
+        container("deaf", "exec sleep 1000", json!({ "startupProbe": nobody })),
+    ];
+    let spec = json!({ "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1000, "containers": containers });
+    node.create("unhealthy", spec).await;
+    node.shows("unhealthy", "/containerStatuses/0/lastState/terminated/exitCode", 0).await;
+    node.shows("unhealthy", "/containerStatuses/1/lastState/terminated/exitCode", 137).await;
+    node.begin_deletion("unhealthy", 0).await;
+
+    let hooks = json!({ "lifecycle": { "postStart": { "httpGet": { "port": 1 } } } });
+    let containers = [container("main", "exec sleep 1000", hooks)];
+    node.create(
+        "bad-hook",
+        json!({ "restartPolicy": "Never", "terminationGracePeriodSeconds": 0, "containers": containers }),
+    )
+    .await;
+    node.shows("bad-hook", "/phase", "Failed").await;
+}
+
+/// A server of HTTP and of gRPC's health service; gives its port.
+async fn serve(healthy: Arc<AtomicBool>, secure: bool) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let profile = Profile { common_name: "pod".into(), server: true, lifetime: YEAR, ..Profile::default() };
+    let identity = Ca::generate("unknown").unwrap().issue(&profile).unwrap();
+    let tls = tokio_rustls::TlsAcceptor::from(base_net::tls::server(&identity, None, &[]).unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let (healthy, tls) = (healthy.load(Ordering::Relaxed), tls.clone());
+            tokio::spawn(async move {
+                let service = hyper::service::service_fn(move |request| async move {
+                    Ok::<_, Infallible>(answer(&request, healthy))
+                });
+                let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+                if secure {
+                    server.serve_connection(TokioIo::new(tls.accept(stream).await?), service).await
+                } else {
+                    server.serve_connection(TokioIo::new(stream), service).await
+                }
+            });
+        }
+    });
+    port
+}
+
+fn answer(request: &Request<hyper::body::Incoming>, healthy: bool) -> Response<axum::body::Body> {
+    let (response, nothing) = (Response::builder(), axum::body::Body::empty());
+    let response = match request.uri().path() {
+        "/grpc.health.v1.Health/Check" => {
+            // One frame of two bytes: field 1 is SERVING or NOT_SERVING.
+            let frame = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, if healthy { 1 } else { 2 }]));
+            let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+            let body = axum::body::Body::new(frame.with_trailers(std::future::ready(Some(Ok(trailers)))));
+            response.header("content-type", "application/grpc").body(body)
+        }
+        "/moved" => response.status(302).header("location", "/").body(nothing),
+        _ => response
+            .status(if healthy && request.headers().contains_key("x-word") { 200 } else { 500 })
+            .body(nothing),
+    };
+    response.unwrap()
+}

@@ -1,0 +1,82 @@
+//! Security contexts, namespaces and runtime classes, as a container's processes find them.
+
+use serde_json::json;
+
+use super::node::{Node, eventually, id, idle};
+
+pub async fn a_restricted_pod_is_held_to_its_context(node: &Node) {
+    let profile = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO" }] });
+    node.write("kubelet/seccomp/no-mkdir.json", &profile.to_string());
+    let own = json!({
+        "runAsUser": 1001, "readOnlyRootFilesystem": true, "allowPrivilegeEscalation": false,
+        "capabilities": { "drop": ["ALL"], "add": ["NET_BIND_SERVICE"] },
+    });
+    let whole = json!({
+        "runAsUser": 1000, "runAsGroup": 2000, "runAsNonRoot": true, "supplementalGroups": [3000], "fsGroup": 4000,
+        "seccompProfile": { "type": "Localhost", "localhostProfile": "no-mkdir.json" },
+        "sysctls": [{ "name": "kernel/shm_rmid_forced", "value": "1" }],
+    });
+    let spec = json!({ "securityContext": whole, "shareProcessNamespace": true, "hostname": "inner" });
+    node.run("restricted", idle(json!({ "securityContext": own }), spec)).await;
+    for (script, expected) in [
+        ("id -u; id -G; hostname; cat /proc/1/comm", "1001 2000 3000 4000 inner pause"),
+        ("grep -E 'CapBnd|NoNewPrivs' /proc/self/status", "CapBnd: 0000000000000400 NoNewPrivs: 1"),
+        (
+            "touch /tmp/a || echo read-only; touch /dev/shm/a && ! mkdir /dev/shm/b && echo filtered",
+            "read-only filtered",
+        ),
+        (
+            "cat /proc/sys/kernel/shm_rmid_forced; wc -c < /proc/interrupts; grep -c '/proc/sys proc ro' /proc/mounts",
+            "1 0 1",
+        ),
+    ] {
+        assert_eq!(node.exec("restricted", script).await, expected, "{script}");
+    }
+}
+
+pub async fn a_privileged_pod_has_the_machine(node: &Node) {
+    let class = json!({ "metadata": { "name": "other" }, "handler": "crun" });
+    node.api.put("/apis/node.k8s.io/v1/runtimeclasses/other", class).await;
+    let spec = json!({ "hostNetwork": true, "hostPID": true, "hostIPC": true, "runtimeClassName": "other" });
+    let pod = node.run("privileged", idle(json!({ "securityContext": { "privileged": true } }), spec)).await;
+    let script =
+        "for kind in net pid ipc; do readlink /proc/self/ns/$kind; done; grep CapEff /proc/self/status";
+    assert_eq!(node.exec("privileged", script).await, node.shell(script));
+    assert_eq!(pod["status"]["podIP"], pod["status"]["hostIP"]);
+    assert!(node.shell("cat crun.log").contains(&id(&pod, 0)), "its class's handler runs it");
+}
+
+pub async fn what_cannot_be_kept_is_refused(node: &Node) {
+    let port = json!([{ "containerPort": 7002, "hostPort": 7002 }]);
+    let no_root = json!({ "securityContext": { "runAsNonRoot": true }, "ports": port });
+    node.create("root", idle(no_root, json!({ "hostNetwork": true }))).await;
+    node.waits("root", "CreateContainerConfigError").await;
+    for (name, own, spec, reason) in [
+        ("same-port", json!({ "ports": port }), json!({}), "NodePorts"),
+        (
+            "elsewhere",
+            json!({}),
+            json!({ "nodeSelector": { "kubernetes.io/hostname": "n2" } }),
+            "NodeAffinity",
+        ),
+        (
+            "unsafe",
+            json!({}),
+            json!({ "securityContext": { "sysctls": [{ "name": "kernel.msgmax", "value": "1" }] } }),
+            "SysctlForbidden",
+        ),
+    ] {
+        node.create(name, idle(own, spec)).await;
+        assert_eq!(node.shows(name, "/phase", "Failed").await["status"]["reason"], reason);
+        node.begin_deletion(name, 30).await;
+        node.gone(name).await;
+    }
+    if node.cri.features().await.unwrap().user_namespaces.is_empty() {
+        node.create("own-users", idle(json!({}), json!({ "hostUsers": false }))).await;
+        eventually("hostUsers is refused", async || {
+            node.api.has_event("does not support user namespaces").await
+        })
+        .await;
+        node.shows("own-users", "/phase", "Pending").await;
+    }
+}

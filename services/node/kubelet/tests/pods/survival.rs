@@ -1,0 +1,176 @@
+//! What a node lives through. A pod that has nothing to do with any of it runs all the while, and must not notice.
+
+use std::time::{Duration, Instant};
+
+use jiff::SignedDuration;
+use serde_json::json;
+
+use super::node::{Node, container, eventually, id, idle, path};
+
+/// Notes its start, and ends when the test writes `stop`.
+const OBEDIENT: &str = "trap 'exit 0' TERM; note up; until rm /out/stop; do sleep 0.2; done 2> /dev/null";
+
+pub async fn one_blow_after_another(node: &Node) {
+    // One probe that is taken for failed would be the end of it.
+    let probe = json!({ "exec": { "command": ["true"] }, "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 100 });
+    let before = node
+        .run("bystander", idle(json!({ "livenessProbe": probe, "readinessProbe": probe }), json!({})))
+        .await;
+    let since = Instant::now();
+    let untouched = async |by: &str| {
+        node.change("bystander", json!({})).await;
+        let status = &node.pod("bystander").await["status"];
+        assert_eq!(status["containerStatuses"], before["status"]["containerStatuses"], "{by}");
+        println!("survived {by} at {:?}", since.elapsed());
+    };
+    containerd_is_killed(node).await;
+    untouched("the end of containerd").await;
+    the_kubelet_is_killed_in_every_phase(node).await;
+    untouched("ends of the kubelet").await;
+    the_api_server_is_away_for_an_hour(node).await;
+    untouched("an hour alone").await;
+    the_clock_is_set_back_while_the_disk_is_full(node).await;
+    untouched("clock and disk").await;
+    tokio::join!(a_container_hangs(node), a_sandbox_dies(node));
+    untouched("its neighbours' troubles").await;
+    the_node_is_filled_at_once(node).await;
+    untouched("a burst").await;
+}
+
+async fn containerd_is_killed(node: &Node) {
+    node.run("meanwhile", json!({ "containers": [container("main", OBEDIENT, json!({}))] })).await;
+    // These are the processes of the test's own namespace.
+    node.shell("kill -KILL $(grep -lsx containerd /proc/[0-9]*/comm | cut -d/ -f3)");
+    node.write("out/meanwhile/stop", "");
+    node.notes("meanwhile", "up up").await;
+    remove(node, "meanwhile").await;
+}
+
+async fn the_kubelet_is_killed_in_every_phase(node: &Node) {
+    let inits = [container("init", "true", json!({}))];
+    let spec = idle(json!({}), json!({ "initContainers": inits, "terminationGracePeriodSeconds": 1 }));
+    // Each kubelet lives longer than the last, and meets pods of every age.
+    let lives_ms = [20, 50, 90, 140, 200, 300];
+    let names = lives_ms.map(|life_ms| format!("cut-{life_ms}"));
+    let live_for = async |life_ms| {
+        tokio::time::sleep(Duration::from_millis(life_ms)).await;
+        node.kill_kubelet().await;
+        node.start_kubelet().await;
+    };
+    for (name, life_ms) in names.iter().zip(lives_ms) {
+        node.create(name, spec.clone()).await;
+        live_for(life_ms).await;
+    }
+    for name in &names {
+        let pod = node.ready(name).await;
+        let all = node
+            .cri
+            .list_containers([("io.kubernetes.pod.uid".to_owned(), name.clone())].into())
+            .await
+            .unwrap();
+        let running =
+            all.into_iter().filter(|one| one.state() == node_runtime::cri::ContainerState::ContainerRunning);
+        assert_eq!(running.map(|one| one.id).collect::<Vec<_>>(), [id(&pod, 0)], "{name} runs just once");
+    }
+    for (name, life_ms) in names[1..].iter().zip(lives_ms) {
+        node.begin_deletion(name, 1).await;
+        live_for(life_ms).await;
+    }
+    // One vanishes from the cluster while no kubelet looks.
+    node.kill_kubelet().await;
+    node.api.remove(&path(&names[0])).await;
+    node.start_kubelet().await;
+    for name in &names {
+        node.gone(name).await;
+    }
+}
+
+async fn the_api_server_is_away_for_an_hour(node: &Node) {
+    let volumes = json!([{ "name": "token", "projected": { "sources": [{ "serviceAccountToken": { "path": "token" } }] } }]);
+    node.run("alone", json!({ "volumes": volumes, "containers": [container("main", OBEDIENT, json!({}))] }))
+        .await;
+    node.api.set_away(true);
+    *node.clock.ahead.lock() = (SignedDuration::from_hours(1), Duration::from_secs(3600));
+    node.write("out/alone/stop", "");
+    node.notes("alone", "up up").await;
+    // What the node lifecycle controller does to the pods of a silent node.
+    node.api
+        .patch(
+            &path("bystander"),
+            &json!({ "status": { "conditions": [{ "type": "Ready", "status": "False" }] } }),
+        )
+        .await;
+    node.api.set_away(false);
+    node.shows("alone", "/containerStatuses/0/restartCount", 1).await;
+    node.ready("bystander").await;
+    remove(node, "alone").await;
+}
+
+async fn the_clock_is_set_back_while_the_disk_is_full(node: &Node) {
+    node.shell("! head -c 16M /dev/zero > kubelet/pods/bystander/filler");
+    node.create("no-room", idle(json!({}), json!({}))).await;
+    node.until("no-room", "told of the disk", |pod| pod["status"].to_string().contains("No space left"))
+        .await;
+    // Its next try is due in an hour, by this clock.
+    node.clock.ahead.lock().0 = SignedDuration::ZERO;
+    node.shell("rm kubelet/pods/bystander/filler");
+    node.ready("no-room").await;
+    remove(node, "no-room").await;
+}
+
+async fn a_container_hangs(node: &Node) {
+    let hook = json!({ "exec": { "command": super::node::command("note hangs; exec sleep 1000") } });
+    let main =
+        container("main", "exec sleep 1000", json!({ "lifecycle": { "postStart": hook, "preStop": hook } }));
+    node.create("hung", json!({ "containers": [main] })).await;
+    node.notes("hung", "hangs").await;
+    node.begin_deletion("hung", 1000).await;
+    node.notes("hung", "hangs hangs").await;
+    node.begin_deletion("hung", 1).await;
+    node.gone("hung").await;
+    assert_eq!(node.journal("hung"), "hangs hangs", "a shorter grace period runs no hook again");
+}
+
+async fn a_sandbox_dies(node: &Node) {
+    let main = container("main", "trap 'note term; exit 0' TERM; note up; sleep 1000 & wait", json!({}));
+    let old = node
+        .run(
+            "homeless",
+            json!({ "initContainers": [container("init", "note init", json!({}))], "containers": [main] }),
+        )
+        .await;
+    node.notes("homeless", "init up").await;
+    let sandboxes = node
+        .cri
+        .list_pod_sandboxes([("io.kubernetes.pod.uid".to_owned(), "homeless".to_owned())].into())
+        .await;
+    let address = node.folder.join("cni/addresses/pods").join(old["status"]["podIP"].as_str().unwrap());
+    assert!(address.exists());
+    node.shell(&format!("ctr -a containerd.sock -n k8s.io tasks kill -s KILL {}", sandboxes.unwrap()[0].id));
+    node.notes("homeless", "init up term init up").await;
+    let new = node.shows("homeless", "/containerStatuses/0/restartCount", 1).await;
+    assert_eq!(new["status"]["podIPs"], json!([{ "ip": new["status"]["podIP"] }]));
+    eventually("its old address is given back", async || !address.exists()).await;
+    remove(node, "homeless").await;
+}
+
+/// 110 pods, of which one is too many beside the bystander.
+async fn the_node_is_filled_at_once(node: &Node) {
+    let names: Vec<String> = (0..node.config.capacity.pods).map(|number| format!("burst-{number}")).collect();
+    for name in &names {
+        node.create(name, idle(json!({}), json!({}))).await;
+    }
+    let mut refused = Vec::new();
+    for name in &names {
+        let pod = node
+            .until(name, "settled", |pod| crate::is_ready(pod) || pod["status"]["phase"] == "Failed")
+            .await;
+        refused.extend(pod["status"].get("reason").cloned());
+    }
+    assert_eq!(refused, ["OutOfpods"]);
+}
+
+async fn remove(node: &Node, name: &str) {
+    node.begin_deletion(name, 0).await;
+    node.gone(name).await;
+}
