@@ -53,9 +53,8 @@ async fn mounts_once_attached(rig: &Rig, driver: &Driver) -> String {
     assert_eq!(rig.sh("first", "echo rows > /v/table; stat -c %g /v/table").await, "2000");
     assert_eq!(rig.sh("second", "cat /v/table").await, "rows");
     assert!(driver.heard("stage d1 at sdb with sesame") > 0);
-    let (_, metrics) = get(rig, API_SERVER, "/metrics").await;
     let line = "kubelet_volume_stats_used_bytes{namespace=\"default\",persistentvolumeclaim=\"csi\"} 30\n";
-    assert_eq!(metrics.matches(line).count(), 1, "{metrics}");
+    rig.eventually(line, async || get(rig, API_SERVER, "/metrics").await.1.matches(line).count() == 1).await;
     rig.delete_pod("second").await;
     assert_eq!((driver.heard("unpublish d1"), driver.heard("unstage")), (1, 0), "the other pod still has it");
     uid
