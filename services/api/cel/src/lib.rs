@@ -26,6 +26,7 @@ mod authorize;
 mod checker;
 mod cost;
 mod decl;
+pub mod device;
 mod env;
 mod escape;
 mod eval;

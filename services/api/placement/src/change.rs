@@ -21,6 +21,10 @@ pub enum Change<'a> {
     Claim(&'a str, &'a str),
     /// Anything else about volumes.
     Storage,
+    /// A ResourceClaim, by namespace and name.
+    DeviceClaim(&'a str, &'a str),
+    /// Devices became free, or slices or classes changed.
+    Devices,
 }
 
 impl Change<'_> {
@@ -41,6 +45,7 @@ impl Change<'_> {
             ]
             .into_iter()
             .collect(),
+            Change::DeviceClaim(..) | Change::Devices => [Plugin::DynamicResources].into_iter().collect(),
             Change::Namespace => [Plugin::InterPodAffinity].into_iter().collect(),
         }
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::counts::Counts;
+use crate::devices::Devices;
 use crate::model::{Labels, Needs, NodeFacts, NodeInfo, PodInfo};
 use crate::owners::Owners;
 use crate::plugins::default_preemption::Budget;
@@ -17,6 +18,7 @@ pub struct Cluster {
     pub(crate) results: Results,
     pub owners: Owners,
     pub storage: Storage,
+    pub devices: Devices,
     /// By namespace and name.
     pub budgets: HashMap<(String, String), Budget>,
     /// Pods whose node is not known (yet).
@@ -200,7 +202,7 @@ impl Nodes {
     /// The slots that changed after change number `seen`, or `None` when that is too long ago.
     pub fn changed_since(&self, seen: u64) -> Option<impl Iterator<Item = usize>> {
         let skip = usize::try_from(seen.checked_sub(self.forgotten)?).ok()?;
-        Some(self.changes.iter().skip(skip).copied())
+        Some(self.changes.range(skip..).copied())
     }
     pub fn changes(&self) -> u64 {
         self.forgotten + self.changes.len() as u64

@@ -9,7 +9,9 @@ use k8s_openapi::api::core::v1::{
     Node, Pod, PodAffinityTerm, PodSpec, Taint, Toleration, TopologySpreadConstraint, Volume,
 };
 
+use crate::plugins::dynamic_resources::DeviceClaim;
 use crate::plugins::node_affinity::Drawn;
+use crate::plugins::node_declared_features;
 use crate::plugins::resources_fit::Resources;
 use crate::selector::{Whom, compile, narrow};
 
@@ -50,6 +52,8 @@ pub struct PodInfo {
     pub needs: Arc<Needs>,
     /// What it asks because of other pods.
     pub relations: Arc<Relations>,
+    /// Not among its `needs`, since pods of one template differ in them.
+    pub device_claims: Vec<DeviceClaim>,
 }
 
 /// What a pod asks of a node, whoever else is there.
@@ -67,6 +71,8 @@ pub struct Needs {
     pub claims: Vec<Claim>,
     /// By id.
     pub disks: Vec<Disk>,
+    /// What its node has to declare.
+    pub features: Vec<&'static str>,
     pub priority: i32,
     pub may_preempt: bool,
 }
@@ -146,6 +152,7 @@ impl PodInfo {
             owner: owners
                 .find(|owner| owner.controller == Some(true))
                 .map(|owner| (owner.kind.clone(), owner.name.clone())),
+            device_claims: DeviceClaim::all_of(pod, spec),
             needs: Arc::new(Needs::of(pod, spec)),
             relations: Arc::new(Relations::of(spec, &namespace, &labels)),
             namespace,
@@ -182,6 +189,7 @@ impl Needs {
             containers: containers().count(),
             claims: volumes().filter_map(|volume| claim(pod, volume)).collect(),
             disks,
+            features: node_declared_features::needed_by(spec),
             priority: spec.priority.unwrap_or(0),
             may_preempt: spec.preemption_policy.as_deref() != Some("Never"),
         }
@@ -317,6 +325,8 @@ pub struct NodeFacts {
     pub allocatable: Resources,
     /// Size in bytes by every name of the image.
     pub images: HashMap<String, i64>,
+    /// `status.declaredFeatures`
+    pub features: Vec<String>,
 }
 
 impl NodeFacts {
@@ -335,6 +345,7 @@ impl NodeFacts {
             unschedulable: spec.and_then(|spec| spec.unschedulable).unwrap_or(false),
             allocatable: allocatable.map(Resources::from_list).unwrap_or_default(),
             images: images.collect(),
+            features: status.and_then(|status| status.declared_features.clone()).unwrap_or_default(),
         }
     }
 }
@@ -401,7 +412,7 @@ pub(crate) mod testing {
     pub fn asks(cpu: &str) -> Value {
         json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]})
     }
-    /// `labels`, `taints`, `unschedulable`, `allocatable`, `images`; roomy unless it says otherwise.
+    /// `labels`, `taints`, `unschedulable`, `allocatable`, `images`, `features`; roomy unless it says otherwise.
     pub fn node(name: &str, what: Value) -> NodeInfo {
         let mut labels = what.get("labels").cloned().unwrap_or(json!({}));
         if labels.get("kubernetes.io/hostname").is_none() {
@@ -413,6 +424,7 @@ pub(crate) mod testing {
             "spec": {"taints": what.get("taints").cloned().unwrap_or(json!([])),
                 "unschedulable": what.get("unschedulable").cloned().unwrap_or(json!(false))},
             "status": {"allocatable": what.get("allocatable").cloned().unwrap_or(room),
+                "declaredFeatures": what["features"],
                 "images": what.get("images").cloned().unwrap_or(json!([]))},
         });
         NodeInfo::of(&serde_json::from_value(value).unwrap())

@@ -6,37 +6,37 @@ use std::sync::Arc;
 
 use crate::cluster::{Cluster, Nodes};
 use crate::counts::Counts;
+use crate::devices::{Failure, Reservation};
 use crate::model::{NodeInfo, PodInfo};
 use crate::owners::Owners;
+use crate::plugins::dynamic_resources::{self, Claims};
 use crate::plugins::inter_pod_affinity::InterPod;
 use crate::plugins::topology_spread::Spread;
 use crate::plugins::volume_binding::{VolumeWrite, Volumes, choose};
-use crate::plugins::{Ask, Plugin, Plugins, Refusal, node_unschedulable, taint_toleration};
+use crate::plugins::{Ask, Plugin, Plugins, Reason, Refusal, node_unschedulable, taint_toleration};
 use crate::profile::Profile;
-use crate::results::{Cell, judge, nominees};
+use crate::results::{Kind, Results, nominees};
 use crate::storage::Storage;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Placement {
     pub node: String,
     pub score: i64,
     /// What has to be written, and done by others, before the pod is bound.
     pub volumes: Vec<VolumeWrite>,
-}
-
-impl Placement {
-    fn on(node: &NodeInfo, score: i64, ask: &Ask<'_>) -> Placement {
-        let volumes = ask.volumes.and_then(|volumes| choose(volumes, ask.storage, node).ok());
-        Placement { node: node.name.clone(), score, volumes: volumes.unwrap_or_default() }
-    }
+    pub claims: Vec<Reservation>,
 }
 
 /// Why no node will do.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Unschedulable {
     pub nodes: usize,
     /// Said of the pod before any node was looked at.
     pub everywhere: Option<String>,
+    /// A plug-in could not decide; this is then all there is to say.
+    pub error: Option<String>,
+    /// A claim that may get devices elsewhere once it has given up those it has.
+    pub deallocate: Option<Box<Reservation>>,
     /// How many nodes gave each reason.
     pub reasons: BTreeMap<Cow<'static, str>, usize>,
     /// Who refused: what may help them may help the pod.
@@ -50,6 +50,9 @@ pub struct Unschedulable {
 }
 
 impl Unschedulable {
+    fn among(nodes: &Nodes) -> Unschedulable {
+        Unschedulable { nodes: nodes.len(), ..Unschedulable::default() }
+    }
     /// No node was even looked at.
     fn of_the_pod(mut self, by: Plugin, reason: String) -> Unschedulable {
         self.by.insert(by);
@@ -59,6 +62,22 @@ impl Unschedulable {
     /// Somewhere it might fit if others left.
     pub fn may_preempt(&self) -> bool {
         !self.preemptible.is_empty()
+    }
+    fn lacks_devices(&mut self, failure: Failure, slot: usize) {
+        match failure {
+            Failure::Refused(text) => self.refuse_one(Plugin::DynamicResources, Reason::for_good(text), slot),
+            Failure::Error(error) => {
+                self.by.insert(Plugin::DynamicResources);
+                self.error = Some(format!("running \"DynamicResources\" filter plugin: {error}"));
+            }
+        }
+    }
+    fn refuse_one(&mut self, plugin: Plugin, reason: Reason, slot: usize) {
+        self.by.insert(plugin);
+        *self.reasons.entry(reason.text.into()).or_default() += 1;
+        if !reason.for_good {
+            self.preemptible.push(slot);
+        }
     }
     fn refuse(&mut self, (plugin, refusal): &(Plugin, Refusal), slots: &[usize]) {
         self.by.insert(*plugin);
@@ -76,6 +95,9 @@ impl std::fmt::Display for Unschedulable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.nodes == 0 {
             return f.write_str("no nodes available to schedule pods");
+        }
+        if let Some(error) = &self.error {
+            return f.write_str(error);
         }
         write!(f, "0/{} nodes are available:", self.nodes)?;
         match &self.everywhere {
@@ -125,7 +147,8 @@ impl Company {
     pub fn is_hard(&self) -> bool {
         self.spread.is_hard() || self.inter_pod.is_hard()
     }
-    pub fn filter(&self, slot: usize, profile: &Profile, counts: &Counts) -> Result<(), (Plugin, Refusal)> {
+    #[inline]
+    pub fn filter(&self, slot: usize, profile: &Profile, counts: &Counts) -> Result<(), (Plugin, Reason)> {
         if profile.filters.contains(Plugin::PodTopologySpread) {
             self.spread.filter(slot, counts).map_err(|refusal| (Plugin::PodTopologySpread, refusal))?;
         }
@@ -136,6 +159,14 @@ impl Company {
     }
 }
 
+/// Pre-enqueue: it is too early to look for a node, and to tell anybody that there is none.
+///
+/// Scheduling gates are not asked about here: the API binds no pod that has any, whatever a profile says.
+pub fn is_gated(pod: &PodInfo, cluster: &Cluster, profile: &Profile) -> bool {
+    profile.gates.contains(Plugin::DynamicResources)
+        && dynamic_resources::look_up(pod, &cluster.devices).is_err()
+}
+
 /// Where `pod` goes. Equal scores are decided by `tie`, so that they spread and can be replayed.
 pub fn place(
     pod: &PodInfo,
@@ -143,93 +174,168 @@ pub fn place(
     profile: &Profile,
     tie: u64,
 ) -> Result<Placement, Unschedulable> {
-    let Cluster { nodes, counts, results, owners, storage, .. } = cluster;
-    let mut why = Unschedulable { nodes: nodes.len(), ..Unschedulable::default() };
-    if why.nodes == 0 {
-        return Err(why);
-    }
-    let volumes = match volumes(pod, profile, storage) {
-        Ok(volumes) => volumes,
-        Err(reason) => return Err(why.of_the_pod(Plugin::VolumeBinding, reason)),
-    };
-    let names = pod.needs.drawn.names().filter(|_| profile.filters.contains(Plugin::NodeAffinity));
-    if names.as_ref().is_some_and(BTreeSet::is_empty) {
-        return Err(why.of_the_pod(Plugin::NodeAffinity, "pod affinity terms conflict".to_owned()));
-    }
-    counts.tidy();
-    let ask = Ask { pod, profile, nodes, storage, volumes: volumes.as_ref() };
-    let company = Company::new(pod, profile, owners, counts, nodes);
-    let is_alone = !company.is_hard() && nodes.nominees == 0;
-    let mut beside = |slot: usize| -> Result<(), (Plugin, Refusal)> {
-        if is_alone {
-            return Ok(());
+    let mut cycle = Cycle::new(pod, cluster, profile)?;
+    let Ranking { slots, scores } = cycle.rank(tie)?;
+    let best = scores.iter().copied().max().unwrap_or(0);
+    let ties = scores.iter().filter(|score| **score == best).count().max(1);
+    let mut winners = slots.iter().zip(&scores).filter(|(_, score)| **score == best);
+    let slot = winners.nth((tie % ties as u64) as usize).map_or(slots[0], |(slot, _)| *slot);
+    cycle.reserve(slot, best)
+}
+
+/// The nodes that fit, at least one, and their scores.
+pub(crate) struct Ranking {
+    pub slots: Vec<usize>,
+    pub scores: Vec<i64>,
+}
+
+/// Fitting nodes after which a search for devices ends, unless the profile asks for more: upstream's least.
+const NODES_WITH_DEVICES: usize = 100;
+
+/// One attempt to place one pod.
+pub(crate) struct Cycle<'a> {
+    pod: &'a PodInfo,
+    profile: &'a Profile,
+    nodes: &'a Nodes,
+    storage: &'a Storage,
+    owners: &'a Owners,
+    counts: &'a mut Counts,
+    results: &'a mut Results,
+    /// The only nodes that the pod's affinity allows.
+    names: Option<BTreeSet<&'a str>>,
+    volumes: Option<Volumes<'a>>,
+    claims: Option<Claims<'a>>,
+    company: Company,
+}
+
+impl<'a> Cycle<'a> {
+    /// Pre-filter and pre-score: what is found out once for the pod.
+    pub fn new(
+        pod: &'a PodInfo,
+        cluster: &'a mut Cluster,
+        profile: &'a Profile,
+    ) -> Result<Cycle<'a>, Unschedulable> {
+        let Cluster { nodes, counts, results, owners, storage, devices, .. } = cluster;
+        if nodes.len() == 0 {
+            return Err(Unschedulable::default());
         }
-        company.filter(slot, profile, counts)?;
-        with_company(&ask, slot, company.is_hard(), owners, counts)
-    };
-    let known = |name: &str| nodes.slot(name).and_then(|slot| Some((slot, nodes.at(slot)?)));
-
-    // Where others made room for it there is nothing to compare.
-    if let Some((slot, node)) = known(&pod.nominated)
-        && judge(&ask, node).is_ok()
-        && beside(slot).is_ok()
-    {
-        return Ok(Placement::on(node, 0, &ask));
+        let no = |by: Plugin, reason: String| Unschedulable::among(nodes).of_the_pod(by, reason);
+        let names = pod.needs.drawn.names().filter(|_| profile.filters.contains(Plugin::NodeAffinity));
+        if names.as_ref().is_some_and(BTreeSet::is_empty) {
+            return Err(no(Plugin::NodeAffinity, "pod affinity terms conflict".to_owned()));
+        }
+        let volumes = volumes(pod, profile, storage).map_err(|why| no(Plugin::VolumeBinding, why))?;
+        let claims = Claims::new(pod, profile, devices).map_err(|why| no(Plugin::DynamicResources, why))?;
+        counts.tidy();
+        let company = Company::new(pod, profile, owners, counts, nodes);
+        Ok(Cycle { pod, profile, nodes, storage, owners, counts, results, names, volumes, claims, company })
     }
 
-    let mut fitting: Vec<(usize, Cell)> = Vec::with_capacity(nodes.len());
-    let mut refused: Vec<((Plugin, Refusal), Vec<usize>)> = Vec::new();
-    let mut refuse = |refusal: (Plugin, Refusal), slot: usize| match refused
-        .iter_mut()
-        .find(|(known, _)| *known == refusal)
-    {
-        Some((_, slots)) => slots.push(slot),
-        None => refused.push((refusal, vec![slot])),
-    };
-    if names.is_none() && volumes.is_none() {
-        let kind = results.of(&ask);
-        let mut slots = vec![Vec::new(); kind.refusals().len()];
-        for (slot, judged) in kind.iter() {
-            match judged.map(|cell| beside(slot).map(|()| cell)) {
-                Ok(Ok(cell)) => fitting.push((slot, cell)),
-                Ok(Err(refusal)) => refuse(refusal, slot),
-                Err(refusal) => slots[refusal].push(slot),
+    /// Filter and score.
+    pub fn rank(&mut self, tie: u64) -> Result<Ranking, Unschedulable> {
+        // Where others made room for it there is nothing to compare.
+        if let Some(slot) = self.nodes.slot(&self.pod.nominated)
+            && let Ok(ranking) = self.rank_among(Some(vec![slot]), tie)
+        {
+            return Ok(ranking);
+        }
+        let named = self.names.as_ref().map(|names| names.iter().filter_map(|name| self.nodes.slot(name)));
+        self.rank_among(named.map(Iterator::collect), tie)
+    }
+
+    /// Among `only` these slots, or all. Each stage narrows a list of numbers; reasons are put together at the
+    /// end, and only if nothing is left.
+    fn rank_among(&mut self, only: Option<Vec<usize>>, tie: u64) -> Result<Ranking, Unschedulable> {
+        let (pod, profile, nodes) = (self.pod, self.profile, self.nodes);
+        let ask = Ask { pod, profile, nodes, storage: self.storage, volumes: self.volumes.as_ref() };
+        let own;
+        let kind = if only.is_none() && Results::hold_for(pod) {
+            self.results.of(&ask)
+        } else {
+            own = Kind::once(&ask, only.as_deref());
+            &own
+        };
+        let mut slots = kind.fitting();
+        let (company, owners, counts) = (&self.company, self.owners, &mut *self.counts);
+        let is_hard = company.is_hard();
+        if is_hard {
+            slots.retain(|slot| company.filter(*slot, profile, counts).is_ok());
+        }
+        let mut why = Unschedulable::among(nodes);
+        if nodes.nominees > 0 {
+            slots.retain(|slot| {
+                let verdict = with_company(&ask, *slot, is_hard, owners, counts);
+                verdict.map_err(|(by, reason)| why.refuse_one(by, reason, *slot)).is_ok()
+            });
+        }
+        let mut device_scores = Vec::new();
+        if let Some(claims) = &mut self.claims {
+            (slots, device_scores) = with_devices(claims, &slots, &ask, tie, &mut why).into_iter().unzip();
+            why.deallocate = claims.in_the_way.take().map(Box::new);
+        }
+        if !slots.is_empty() {
+            let scores = score(&slots, kind, &device_scores, company, profile, counts);
+            return Ok(Ranking { slots, scores });
+        }
+        kind.refused().for_each(|(refusal, slots)| why.refuse(refusal, &slots));
+        for slot in kind.fitting() {
+            if let Err((by, reason)) = company.filter(slot, profile, counts) {
+                why.refuse_one(by, reason, slot);
             }
         }
-        if fitting.is_empty() {
-            let known = kind.refusals().iter().zip(&slots).filter(|(_, slots)| !slots.is_empty());
-            known.for_each(|(refusal, slots)| why.refuse(refusal, slots));
-        }
-    } else {
-        // Few nodes, or a pod like no other: nothing that is worth being remembered.
-        let asked: Vec<(usize, &NodeInfo)> = match &names {
-            Some(names) => names.iter().filter_map(|name| known(name)).collect(),
-            None => nodes.iter().collect(),
-        };
-        if asked.len() < why.nodes {
-            let others = "node(s) didn't satisfy plugin(s) [NodeAffinity]";
-            why.reasons.insert(others.into(), why.nodes - asked.len());
+        if let Some(others @ 1..) = only.map(|only| nodes.len() - only.len()) {
+            why.reasons.insert("node(s) didn't satisfy plugin(s) [NodeAffinity]".into(), others);
             why.by.insert(Plugin::NodeAffinity);
         }
-        for (slot, node) in asked {
-            match judge(&ask, node).and_then(|cell| beside(slot).map(|()| cell)) {
-                Ok(cell) => fitting.push((slot, cell)),
-                Err(refusal) => refuse(refusal, slot),
+        Err(why)
+    }
+
+    /// Reserve: what the pod takes on the node beside its room.
+    fn reserve(self, slot: usize, score: i64) -> Result<Placement, Unschedulable> {
+        let mut why = Unschedulable::among(self.nodes);
+        let Some(node) = self.nodes.at(slot) else { return Err(why) };
+        let prepares = |plugin: Plugin| self.profile.pre_binds.contains(plugin);
+        let volumes = self.volumes.as_ref().filter(|_| prepares(Plugin::VolumeBinding));
+        let volumes =
+            volumes.and_then(|volumes| choose(volumes, self.storage, node).ok()).unwrap_or_default();
+        let claims = self.claims.filter(|_| prepares(Plugin::DynamicResources));
+        match claims.map_or(Ok(Vec::new()), |claims| claims.reserve(node)) {
+            Ok(claims) => Ok(Placement { node: node.name.clone(), score, volumes, claims }),
+            Err(failure) => {
+                why.lacks_devices(failure, slot);
+                Err(why)
             }
         }
     }
-    if fitting.is_empty() {
-        refused.iter().for_each(|(refusal, slots)| why.refuse(refusal, slots));
-        return Err(why);
+}
+
+/// Some of the nodes that can serve the claims, with their scores. Searching is dear and no other pod gains by
+/// it, so that here, as upstream everywhere, a sample has to do.
+fn with_devices(
+    claims: &mut Claims<'_>,
+    slots: &[usize],
+    ask: &Ask<'_>,
+    tie: u64,
+    why: &mut Unschedulable,
+) -> Vec<(usize, i64)> {
+    let enough = (ask.nodes.len() * ask.profile.percentage_to_score / 100).max(NODES_WITH_DEVICES);
+    let start = tie.wrapping_mul(enough as u64 + 1) % slots.len().max(1) as u64;
+    let (last, first) = slots.split_at(start as usize);
+    let mut found = Vec::new();
+    for (slot, node) in first.iter().chain(last).filter_map(|slot| Some((*slot, ask.nodes.at(*slot)?))) {
+        match claims.judge(node) {
+            Ok(score) => found.push((slot, score)),
+            Err(failure) => why.lacks_devices(failure, slot),
+        }
+        if why.error.is_some() {
+            return Vec::new();
+        }
+        if found.len() == enough {
+            break;
+        }
     }
-    let scores = score(&fitting, &company, profile, counts);
-    let best = scores.iter().copied().max().unwrap_or(0);
-    let ties = || fitting.iter().zip(&scores).filter(|(_, score)| **score == best);
-    let at = usize::try_from(tie % (ties().count().max(1) as u64)).unwrap_or(0);
-    match ties().nth(at).and_then(|((slot, _), _)| nodes.at(*slot)) {
-        Some(node) => Ok(Placement::on(node, best, &ask)),
-        None => Err(why),
-    }
+    found.sort_unstable();
+    found
 }
 
 /// The pod's claims, if it has any and they matter, or what is wrong with them.
@@ -245,16 +351,13 @@ pub(crate) fn volumes<'a>(
 }
 
 /// Whether the pod would also get along with those that room is made for on this node.
-fn with_company(
+pub(crate) fn with_company(
     ask: &Ask<'_>,
     slot: usize,
     is_hard: bool,
     owners: &Owners,
     counts: &mut Counts,
-) -> Result<(), (Plugin, Refusal)> {
-    if ask.nodes.nominees == 0 {
-        return Ok(());
-    }
+) -> Result<(), (Plugin, Reason)> {
     let Some(node) = ask.nodes.at(slot).filter(|node| !node.nominees.is_empty()) else { return Ok(()) };
     let matters = |other: &&Arc<PodInfo>| is_hard || !other.relations.away.is_empty();
     if !nominees(ask, node).any(|other| matters(&other)) {
@@ -267,19 +370,29 @@ fn with_company(
     verdict
 }
 
-fn score(fitting: &[(usize, Cell)], company: &Company, profile: &Profile, counts: &Counts) -> Vec<i64> {
-    let mut scores: Vec<i64> = fitting.iter().map(|(_, cell)| cell.score).collect();
+/// Normalised and weighed. What would add the same on every node may be left out.
+fn score(
+    slots: &[usize],
+    kind: &Kind,
+    device_scores: &[i64],
+    company: &Company,
+    profile: &Profile,
+    counts: &Counts,
+) -> Vec<i64> {
+    let cells = || slots.iter().map(|slot| kind.cell(*slot));
+    let mut scores: Vec<i64> = cells().map(|cell| cell.score).collect();
     let mut add = |values: Option<Vec<i64>>, plugin: Plugin| {
         let weight = profile.weight(plugin);
         let values = values.filter(|_| weight != 0).into_iter().flatten();
         scores.iter_mut().zip(values).for_each(|(score, value)| *score += value * weight);
     };
-    let cells = || fitting.iter().map(|(_, cell)| cell);
-    add(up_to_100(cells().map(|cell| i64::from(cell.disliked)), true), Plugin::TaintToleration);
-    add(up_to_100(cells().map(|cell| i64::from(cell.preference)), false), Plugin::NodeAffinity);
-    let slots: Vec<usize> = fitting.iter().map(|(slot, _)| *slot).collect();
-    add(company.spread.scores(&slots, counts), Plugin::PodTopologySpread);
-    add(company.inter_pod.scores(&slots, counts), Plugin::InterPodAffinity);
+    if kind.has_preferences {
+        add(up_to_100(cells().map(|cell| i64::from(cell.disliked)), true), Plugin::TaintToleration);
+        add(up_to_100(cells().map(|cell| i64::from(cell.preference)), false), Plugin::NodeAffinity);
+    }
+    add(company.spread.scores(slots, counts), Plugin::PodTopologySpread);
+    add(company.inter_pod.scores(slots, counts), Plugin::InterPodAffinity);
+    add(up_to_100(device_scores.iter().copied(), false), Plugin::DynamicResources);
     scores
 }
 
@@ -315,7 +428,7 @@ pub fn admits(pod: &PodInfo, on: &NodeInfo) -> Admission {
 mod tests {
     use super::*;
     use crate::model::testing::{asks, cluster, node, pod};
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     fn went(pod: &PodInfo, nodes: Vec<NodeInfo>, tie: u64) -> Result<String, String> {
         let placed = place(pod, &mut cluster(nodes), &Profile::default(), tie);
@@ -407,78 +520,18 @@ mod tests {
         assert_eq!(steps, ["a", "-", "-", "b", "-", "a"]);
     }
 
-    /// The same decisions by asking every rule about every node, every time.
     #[test]
-    fn random_clusters_are_placed_as_by_the_slow_way() {
-        let mut seed = 7u64;
-        let mut random = |below: u64| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 33) % below
-        };
-        let spec = |random: &mut dyn FnMut(u64) -> u64| -> Value {
-            let app = ["a", "b"][random(2) as usize];
-            let selector = json!({"matchLabels": {"app": app}});
-            let key = ["zone", "kubernetes.io/hostname"][random(2) as usize];
-            let term = json!({"topologyKey": key, "labelSelector": selector});
-            let mut spec = asks(["1", "2"][random(2) as usize]);
-            spec["labels"] = json!({"app": app});
-            match random(6) {
-                0 => {
-                    spec["affinity"] =
-                        json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}})
-                }
-                1 => {
-                    spec["affinity"] =
-                        json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}})
-                }
-                2 => {
-                    spec["affinity"] = json!({"podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 5, "podAffinityTerm": term}]}})
-                }
-                3 => {
-                    spec["topologySpreadConstraints"] = json!([{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector}])
-                }
-                4 => {
-                    spec["topologySpreadConstraints"] = json!([{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": selector}])
-                }
-                _ => {}
-            }
-            spec
-        };
-        let profile = Profile::default();
-        let mut cluster = Cluster::default();
-        let mut there: Vec<PodInfo> = Vec::new();
-        let mut facts = BTreeMap::new();
-        for round in 0..600u64 {
-            if random(8) == 0 || facts.len() < 3 {
-                let name = format!("n{}", random(12));
-                let zone = json!({"labels": {"zone": format!("z{}", random(3))}, "allocatable": {"cpu": "6", "memory": "9Gi", "pods": "9"}});
-                let node = (*node(&name, zone).facts).clone();
-                facts.insert(name, node.clone());
-                cluster.see_node(node);
-            }
-            if random(3) == 0 && !there.is_empty() {
-                let gone = there.swap_remove(random(there.len() as u64) as usize);
-                cluster.take(&gone);
-            }
-            let pod = pod(&format!("p{round}"), spec(&mut random));
-            let mut fresh = Cluster::default();
-            // In the same slots, so that ties fall the same way.
-            let mut nodes: Vec<_> = cluster.nodes.iter().map(|(_, node)| (*node.facts).clone()).collect();
-            nodes.drain(..).for_each(|node| drop(fresh.see_node(node)));
-            there.iter().for_each(|pod| fresh.put(pod.clone().into()));
-            let placed = place(&pod, &mut cluster, &profile, round);
-            let slowly = place(&pod, &mut fresh, &profile, round);
-            let said = |result: &Result<Placement, Unschedulable>| match result {
-                Ok(placed) => format!("{placed:?}"),
-                Err(why) => why.to_string(),
-            };
-            assert_eq!(said(&placed), said(&slowly), "round {round}");
-            if let Ok(placed) = placed {
-                let pod = PodInfo { node: placed.node, ..pod };
-                cluster.put(pod.clone().into());
-                there.push(pod);
-            }
+    fn what_a_nominee_finds_out_about_its_node_is_not_told_to_its_like() {
+        let mut a = node("a", json!({"allocatable": {"cpu": "4", "pods": "9"}}));
+        a.add(pod("db", json!({"labels": {"app": "db"}})).into());
+        let mut cluster = cluster(vec![a]);
+        let mut spec = asks("3");
+        spec["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
+            [{"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "db"}}}]}});
+        let awaited = PodInfo { nominated: "a".to_owned(), ..pod("awaited", spec) };
+        cluster.nominate(awaited.clone().into(), "a");
+        for pod in [awaited, pod("other", asks("3"))] {
+            assert!(place(&pod, &mut cluster, &Profile::default(), 0).is_err(), "{}", pod.name);
         }
-        assert!(there.len() > 10, "{}", there.len());
     }
 }

@@ -1,5 +1,8 @@
 //! How one scheduler name decides: which plug-ins take part, and how much each counts.
 
+use std::time::Duration;
+
+use crate::devices::STEPS_PER_NODE;
 use crate::model::Constraint;
 use crate::plugins::node_affinity::Drawn;
 use crate::plugins::resources_fit::{Amount, Strategy};
@@ -9,9 +12,12 @@ use crate::plugins::{Plugin, Plugins};
 pub struct Profile {
     /// `spec.schedulerName` of its pods.
     pub scheduler: String,
+    /// Plug-ins that are not turned off, by extension point.
+    pub(crate) gates: Plugins,
+    pub(crate) post_filters: Plugins,
+    pub(crate) pre_binds: Plugins,
     pub(crate) filters: Plugins,
     pub(crate) weights: [i64; Plugin::ALL.len()],
-    pub(crate) preempts: bool,
     /// Affinity that every pod has in addition.
     pub(crate) added: Option<Drawn>,
     pub(crate) fit: Strategy,
@@ -27,6 +33,13 @@ pub struct Profile {
     pub(crate) spread: Option<Vec<Constraint>>,
     /// Nodes that preemption looks at: this share of them in percent, and at least so many.
     pub(crate) candidates: (usize, usize),
+    /// Of the nodes, for pods with devices; others are placed by all nodes.
+    pub(crate) percentage_to_score: usize,
+    /// What the search for devices may cost on one node.
+    pub(crate) device_steps: usize,
+    /// How long a pod waits for its volumes, and for the binding conditions of its devices.
+    pub volumes_timeout: Duration,
+    pub devices_timeout: Duration,
 }
 
 impl Profile {
@@ -45,6 +58,7 @@ impl Default for Profile {
             (Plugin::PodTopologySpread, 2),
             (Plugin::InterPodAffinity, 2),
             (Plugin::NodeResourcesBalancedAllocation, 1),
+            (Plugin::DynamicResources, 2),
             (Plugin::ImageLocality, 1),
         ] {
             weights[plugin as usize] = weight;
@@ -53,7 +67,9 @@ impl Default for Profile {
             scheduler: "default-scheduler".to_owned(),
             filters: Plugins::all(),
             weights,
-            preempts: true,
+            gates: Plugins::all(),
+            post_filters: Plugins::all(),
+            pre_binds: Plugins::all(),
             added: None,
             fit: Strategy::LeastAllocated,
             fit_resources: vec![(Amount::Cpu, 1), (Amount::Memory, 1)],
@@ -64,6 +80,10 @@ impl Default for Profile {
             ignores_preferences_of_others: false,
             spread: None,
             candidates: (10, 100),
+            percentage_to_score: 0,
+            device_steps: STEPS_PER_NODE,
+            volumes_timeout: Duration::from_secs(600),
+            devices_timeout: Duration::from_secs(600),
         }
     }
 }

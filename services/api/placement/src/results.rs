@@ -3,7 +3,6 @@
 //! A result holds until the node changes. Placing thousands of equal pods then costs a look at the one or two
 //! nodes that changed since the last, and a pass over numbers.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::model::{Needs, NodeInfo, PodInfo};
@@ -44,7 +43,9 @@ pub(crate) struct Kind {
     cells: Vec<Cell>,
     refusals: Vec<(Plugin, Refusal)>,
     /// Who would have to leave, by slot, where that was tried out.
-    trials: HashMap<usize, Trialled>,
+    trials: Vec<Option<Trialled>>,
+    /// On some node `disliked` or `preference` was not 0.
+    pub has_preferences: bool,
     /// Changes of nodes and images that are taken into account.
     seen: u64,
     images_seen: u64,
@@ -52,13 +53,19 @@ pub(crate) struct Kind {
 }
 
 impl Results {
+    /// False for a pod like no other: volumes change without the node, and a nominee alone may have its room.
+    pub fn hold_for(pod: &PodInfo) -> bool {
+        pod.needs.claims.is_empty() && pod.nominated.is_empty()
+    }
     /// Up to date with all nodes.
     pub fn of(&mut self, ask: &Ask<'_>) -> &Kind {
         self.known(ask)
     }
     /// What preemption found out about pods of this kind, where nothing changed since.
-    pub fn trials(&mut self, ask: &Ask<'_>) -> &mut HashMap<usize, Trialled> {
-        &mut self.known(ask).trials
+    pub fn trials(&mut self, ask: &Ask<'_>) -> &mut [Option<Trialled>] {
+        let trials = &mut self.known(ask).trials;
+        trials.resize(ask.nodes.slots(), None);
+        trials
     }
     fn known(&mut self, ask: &Ask<'_>) -> &mut Kind {
         self.uses += 1;
@@ -90,13 +97,27 @@ impl Results {
 }
 
 impl Kind {
+    /// For one use, of `only` these slots or of all.
+    pub fn once(ask: &Ask<'_>, only: Option<&[usize]>) -> Kind {
+        let mut kind = Kind::new(ask);
+        match only {
+            None => kind.catch_up(ask),
+            Some(slots) => {
+                kind.cells.resize(ask.nodes.slots(), Cell { refusal: ABSENT, ..Cell::default() });
+                slots.iter().for_each(|slot| kind.look(ask, *slot));
+            }
+        }
+        kind
+    }
+
     fn new(ask: &Ask<'_>) -> Kind {
         Kind {
             needs: ask.pod.needs.clone(),
             scheduler: ask.profile.scheduler.clone(),
             cells: Vec::new(),
             refusals: Vec::new(),
-            trials: HashMap::new(),
+            trials: Vec::new(),
+            has_preferences: false,
             seen: 0,
             images_seen: ask.nodes.images_moved,
             last_used: 0,
@@ -119,10 +140,15 @@ impl Kind {
         (self.seen, self.images_seen) = (nodes.changes(), nodes.images_moved);
     }
     fn look(&mut self, ask: &Ask<'_>, slot: usize) {
-        self.trials.remove(&slot);
+        if let Some(trial) = self.trials.get_mut(slot) {
+            *trial = None;
+        }
         self.cells[slot] = match ask.nodes.at(slot).map(|node| judge(ask, node)) {
             None => Cell { refusal: ABSENT, ..Cell::default() },
-            Some(Ok(cell)) => cell,
+            Some(Ok(cell)) => {
+                self.has_preferences |= cell.disliked != 0 || cell.preference != 0;
+                cell
+            }
             Some(Err(refusal)) => Cell { refusal: self.number(refusal), ..Cell::default() },
         };
     }
@@ -136,21 +162,31 @@ impl Kind {
         u16::try_from(at + 1).unwrap_or(ABSENT - 1).min(ABSENT - 1)
     }
 
-    /// Every node with what it is to the pod, or why it isn't.
-    pub fn iter(&self) -> impl Iterator<Item = (usize, Result<Cell, usize>)> {
-        self.cells.iter().enumerate().filter_map(|(slot, cell)| match cell.refusal {
-            0 => Some((slot, Ok(*cell))),
-            ABSENT => None,
-            number => Some((slot, Err(usize::from(number) - 1))),
-        })
+    /// The slots of the nodes that no rule refuses.
+    pub fn fitting(&self) -> Vec<usize> {
+        let mut slots = Vec::with_capacity(self.cells.len());
+        slots.extend(
+            self.cells.iter().enumerate().filter(|(_, cell)| cell.refusal == 0).map(|(slot, _)| slot),
+        );
+        slots
     }
-    pub fn refusals(&self) -> &[(Plugin, Refusal)] {
-        &self.refusals
+    pub fn cell(&self, slot: usize) -> &Cell {
+        &self.cells[slot]
+    }
+    /// Every refusal with the slots it holds for.
+    pub fn refused(&self) -> impl Iterator<Item = (&(Plugin, Refusal), Vec<usize>)> {
+        let mut slots = vec![Vec::new(); self.refusals.len()];
+        for (slot, cell) in
+            self.cells.iter().enumerate().filter(|(_, cell)| !matches!(cell.refusal, 0 | ABSENT))
+        {
+            slots[usize::from(cell.refusal) - 1].push(slot);
+        }
+        self.refusals.iter().zip(slots).filter(|(_, slots)| !slots.is_empty())
     }
 }
 
 /// The rules about this one node, asked.
-pub(crate) fn judge(ask: &Ask<'_>, node: &NodeInfo) -> Result<Cell, (Plugin, Refusal)> {
+fn judge(ask: &Ask<'_>, node: &NodeInfo) -> Result<Cell, (Plugin, Refusal)> {
     // Room that is made for pods at least as important is not free: with them, and should they not come,
     // without them.
     if let Some(crowded) = with_nominees(ask, node) {

@@ -75,6 +75,11 @@ impl Whom {
         self.is_in(&pod.namespace, namespaces)
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
+    /// Whatever labels namespaces have.
+    pub fn may_match(&self, pod: &PodInfo) -> bool {
+        (self.namespace_selector.is_some() || self.namespaces.contains(&pod.namespace))
+            && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
+    }
     fn is_in(&self, namespace: &str, namespaces: &Namespaces) -> bool {
         if self.namespaces.iter().any(|one| one == namespace) {
             return true;

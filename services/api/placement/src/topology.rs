@@ -28,9 +28,10 @@ impl Tally {
     }
     /// Adds the other `times` over.
     pub fn add_all(&mut self, other: &Tally, times: i64) {
-        for (domain, amount) in other.0.iter().enumerate().filter(|(_, amount)| **amount != 0) {
-            self.add(domain as Domain, amount * times);
+        if self.0.len() < other.0.len() {
+            self.0.resize(other.0.len(), 0);
         }
+        self.0.iter_mut().zip(&other.0).for_each(|(sum, amount)| *sum += amount * times);
     }
     pub fn is_zero(&self) -> bool {
         self.0.iter().all(|amount| *amount == 0)

@@ -93,6 +93,9 @@ known! {
     AUTOSCALERS "autoscaling" "v2" "horizontalpodautoscalers" "HorizontalPodAutoscaler" true all;
     SERVICE_CIDRS "networking.k8s.io" "v1" "servicecidrs" "ServiceCIDR" false all;
     IP_ADDRESSES "networking.k8s.io" "v1" "ipaddresses" "IPAddress" false all;
+    RESOURCE_CLAIMS "resource.k8s.io" "v1" "resourceclaims" "ResourceClaim" true all;
+    CLAIM_TEMPLATES "resource.k8s.io" "v1" "resourceclaimtemplates" "ResourceClaimTemplate" true all;
+    RESOURCE_SLICES "resource.k8s.io" "v1" "resourceslices" "ResourceSlice" false all;
     DEPLOYMENTS "apps" "v1" "deployments" "Deployment" true all;
     REPLICA_SETS "apps" "v1" "replicasets" "ReplicaSet" true all;
     STATEFUL_SETS "apps" "v1" "statefulsets" "StatefulSet" true all;

@@ -4,13 +4,14 @@
 //! asks `api_placement::place` for one pod after the other, and binds through the API. A pod counts as
 //! placed from the moment it was decided, so decisions run ahead of the watch. `waiting` says in which order
 //! pods come and when one that did not fit comes again; `state` is what is known; `sources` what is watched,
-//! `writes` what is written; `scheduler` is the loop.
+//! `writes` and `claims` what is written; `scheduler` is the loop.
 //!
 //! Profiles, weights and arguments of plug-ins come from the ConfigMap `kube-scheduler` in `kube-system`, whose one
 //! entry is a KubeSchedulerConfiguration: what a file is to a scheduler of one's own.
 //!
 //! Not here: the rules (`api-placement`).
 
+mod claims;
 mod configuration;
 mod scheduler;
 mod sources;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{FieldSelector, Gvr, Object, Status};
-use api_placement::Stored;
+use api_placement::{DeviceKind, Stored};
 use api_reconcile::Backoff;
 use futures::stream::{BoxStream, SelectAll, StreamExt};
 use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions, WatchStream};
@@ -28,6 +28,7 @@ pub(crate) enum Of {
     StatefulSets,
     Budgets,
     Storage(Stored),
+    Devices(DeviceKind),
 }
 
 impl Of {
@@ -49,6 +50,9 @@ impl Of {
             Of::Storage(Stored::Drivers) => Gvr::new("storage.k8s.io", "v1", "csidrivers"),
             Of::Storage(Stored::Capacities) => Gvr::new("storage.k8s.io", "v1", "csistoragecapacities"),
             Of::Storage(Stored::Attachments) => Gvr::new("storage.k8s.io", "v1", "volumeattachments"),
+            Of::Devices(DeviceKind::Classes) => Gvr::new("resource.k8s.io", "v1", "deviceclasses"),
+            Of::Devices(DeviceKind::Slices) => Gvr::new("resource.k8s.io", "v1", "resourceslices"),
+            Of::Devices(DeviceKind::Claims) => crate::claims::CLAIMS,
         }
     }
     /// One object, for the configuration: namespace and field selector.

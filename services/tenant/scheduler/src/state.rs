@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use api_machinery::{Gvk, Object};
-use api_placement::{Cluster, NodeFacts, Placement, PodInfo, Seen, Stored};
+use api_placement::{Cluster, DeviceKind, NodeFacts, Placement, PodInfo, Seen, Stored};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -20,8 +20,8 @@ pub(crate) struct State {
     pub cluster: Cluster,
     /// Pods that have a node, or are assumed to get one.
     placed: HashMap<Key, Placed>,
-    /// Pods that room is being made for, by uid and node.
-    nominated: HashMap<Key, (String, String)>,
+    /// Pods that room is being made for, with the node.
+    nominated: HashMap<Key, (Arc<PodInfo>, String)>,
 }
 
 struct Placed {
@@ -79,13 +79,12 @@ impl State {
         let node = brief.spec.node_name.as_deref().unwrap_or_default();
         let generation = object.header.generation;
         if let Some(known) = self.placed.get_mut(key) {
-            let same = known.pod.uid == object.header.uid.to_string();
             // What is decided stays decided until the binding has been answered.
-            if same && known.assumed && node.is_empty() {
+            if known.assumed && node.is_empty() {
                 let leaves = object.header.deleting_since.is_some();
                 return if leaves { Change::Withdrawn } else { Change::Nothing };
             }
-            let unchanged = same
+            let unchanged = known.pod.is_deleting == object.header.deleting_since.is_some()
                 && known.pod.node == node
                 && known.generation == generation
                 && object.header.labels == known.pod.labels;
@@ -109,31 +108,31 @@ impl State {
         self.placed.insert(key.clone(), Placed { pod: pod.clone(), assumed: false, generation });
         self.cluster.put(pod.clone());
         match before {
-            Some(before) if before.pod.uid == pod.uid && !before.assumed => Change::Differs(before.pod, pod),
+            Some(before) if !before.assumed => Change::Differs(before.pod, pod),
             _ => Change::Placed(pod),
         }
     }
 
     /// The pod as it was when it had taken room.
     pub fn lost_pod(&mut self, key: &Key) -> Option<Arc<PodInfo>> {
-        self.withdraw(key);
-        self.take(key).map(|placed| placed.pod)
+        let nominee = self.withdraw(key);
+        self.take(key).map(|placed| placed.pod).or(nominee)
     }
 
     /// Counts the pod as being on `node` before the API says so.
     pub fn assume(&mut self, key: &Key, pod: &PodInfo, placement: &Placement) {
-        self.withdraw(key);
         self.take(key);
         let pod = Arc::new(PodInfo { node: placement.node.clone(), nominated: String::new(), ..pod.clone() });
         let generation = pod.generation;
         self.cluster.storage.assume(&placement.volumes);
+        self.cluster.devices.assume(&pod.uid, &placement.claims);
         self.placed.insert(key.clone(), Placed { pod: pod.clone(), assumed: true, generation });
         self.cluster.put(pod);
     }
     /// The binding was refused.
-    pub fn forget(&mut self, key: &Key, placement: &Placement) {
+    pub fn forget(&mut self, key: &Key, pod: &PodInfo, placement: &Placement) {
         self.cluster.storage.forget(&placement.volumes);
-        if self.placed.get(key).is_some_and(|placed| placed.assumed) {
+        if self.placed.get(key).is_some_and(|placed| placed.assumed && placed.pod.uid == pod.uid) {
             self.take(key);
         }
     }
@@ -141,7 +140,7 @@ impl State {
     /// Others leave `node` for this pod.
     pub fn nominate(&mut self, key: &Key, pod: Arc<PodInfo>, node: &str) {
         self.withdraw(key);
-        self.nominated.insert(key.clone(), (pod.uid.clone(), node.to_owned()));
+        self.nominated.insert(key.clone(), (pod.clone(), node.to_owned()));
         self.cluster.nominate(pod, node);
     }
     /// A victim is on its way out before the API shows it; until then nobody else has to go.
@@ -154,10 +153,16 @@ impl State {
         placed.pod = Arc::new(PodInfo { is_victim, ..(*placed.pod).clone() });
         self.cluster.put(placed.pod.clone());
     }
-    pub fn withdraw(&mut self, key: &Key) {
-        if let Some((uid, node)) = self.nominated.remove(key) {
-            self.cluster.withdraw(&uid, &node);
-        }
+    /// The pod as if it had been where room was kept for it.
+    pub fn withdraw(&mut self, key: &Key) -> Option<Arc<PodInfo>> {
+        let (pod, node) = self.nominated.remove(key)?;
+        self.cluster.withdraw(&pod.uid, &node);
+        Some(Arc::new(PodInfo { node, ..(*pod).clone() }))
+    }
+    /// False when what is known under the key is another pod: a fresh list shows no deletion in between.
+    pub fn is_same_pod(&self, key: &Key, object: &Object) -> bool {
+        let known = self.placed.get(key).map(|it| &it.pod).or_else(|| Some(&self.nominated.get(key)?.0));
+        known.is_none_or(|known| known.uid.parse() == Ok(object.header.uid))
     }
 
     pub fn saw_node(&mut self, object: &Object) -> Seen {
@@ -189,8 +194,19 @@ impl State {
         }
     }
 
+    /// True when there may be more devices to be had than before.
+    pub fn saw_devices(&mut self, of: DeviceKind, object: &Object) -> bool {
+        let devices = &mut self.cluster.devices;
+        let gvk = |kind: &'static str| Gvk::new("resource.k8s.io", "v1", kind);
+        match of {
+            DeviceKind::Classes => object.view(&gvk("DeviceClass")).map(|it| devices.see_class(it)).is_ok(),
+            DeviceKind::Slices => object.view(&gvk("ResourceSlice")).map(|it| devices.see_slice(it)).is_ok(),
+            DeviceKind::Claims => object.view(&gvk("ResourceClaim")).is_ok_and(|it| devices.see_claim(it)),
+        }
+    }
+
     pub fn placed_keys(&self) -> Vec<Key> {
-        self.placed.iter().filter(|(_, placed)| !placed.assumed).map(|(key, _)| key.clone()).collect()
+        self.placed.keys().cloned().collect()
     }
 
     fn take(&mut self, key: &Key) -> Option<Placed> {

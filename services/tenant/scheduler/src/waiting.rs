@@ -2,7 +2,10 @@
 //!
 //! Three places, as upstream: *ready* by priority and age, *backing off* until a moment, *parked* until
 //! something changes that might help, by the word of the plug-ins that refused them. Every pod is in one of
-//! them, or in flight.
+//! them, in flight, or *held* for a profile that the configuration does not have.
+//!
+//! Backoff is there to let others go first. While nobody is ready, a pod that a change may have helped need not
+//! sit it out (KEP-5142).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -17,6 +20,9 @@ pub(crate) type Key = (Arc<str>, Arc<str>);
 /// A parked pod is tried again after this time, should a hint have been wrong.
 const PARKED_AT_MOST: Duration = Duration::from_secs(300);
 
+/// Attempts a second that do not wait for their backoff. Upstream has no bound, and a processor of its own.
+const EARLY_PER_SECOND: u32 = 200;
+
 #[derive(Debug)]
 pub(crate) struct Waiting {
     pods: HashMap<Key, Entry>,
@@ -24,6 +30,11 @@ pub(crate) struct Waiting {
     later: BTreeSet<(Duration, Key)>,
     /// By who refused them: most changes concern few plug-ins.
     parked: HashMap<Plugins, BTreeSet<Key>>,
+    /// Those of `later` that may come early, and how many did in which second.
+    early: BTreeSet<(Duration, Key)>,
+    came_early: (u64, u32),
+    /// By the node where room is being made for them.
+    nominees: BTreeSet<(String, Key)>,
     arrivals: u64,
     pub backoff: Backoff,
 }
@@ -45,6 +56,7 @@ enum Place {
     Later(Duration),
     Parked(Duration, Plugins),
     InFlight,
+    Held,
 }
 
 /// What is to be said about a pod that did not fit.
@@ -65,6 +77,9 @@ impl Waiting {
             ready: BTreeSet::new(),
             later: BTreeSet::new(),
             parked: HashMap::new(),
+            early: BTreeSet::new(),
+            came_early: (0, 0),
+            nominees: BTreeSet::new(),
             arrivals: 0,
             backoff,
         }
@@ -72,17 +87,15 @@ impl Waiting {
 
     /// A pod that wants a node, new or changed. A changed one is tried again at once. True for a new one.
     pub fn put(&mut self, key: Key, pod: Arc<PodInfo>) -> bool {
-        let known = self.pods.get_mut(&key).filter(|entry| entry.pod.uid == pod.uid);
-        let is_new = known.is_none();
-        if let Some(entry) = known {
+        if let Some(entry) = self.pods.get_mut(&key).filter(|entry| entry.pod.uid == pod.uid) {
             // Our own write of its condition comes back as a change; that is no reason to try again. Where room
             // is being made is known here first.
-            let unchanged = entry.place == Place::InFlight || is_same(&entry.pod, &pod);
-            let nominated = entry.pod.nominated.clone();
-            if unchanged {
-                entry.pod = Arc::new(PodInfo { nominated, ..(*pod).clone() });
-                return false;
+            let stays = matches!(entry.place, Place::InFlight | Place::Held) || is_same(&entry.pod, &pod);
+            entry.pod = Arc::new(PodInfo { nominated: entry.pod.nominated.clone(), ..(*pod).clone() });
+            if !stays {
+                self.make_ready(&key);
             }
+            return false;
         }
         self.remove(&key);
         self.arrivals += 1;
@@ -96,12 +109,33 @@ impl Waiting {
         };
         self.ready.insert((Reverse(entry.pod.priority()), entry.arrival, key.clone()));
         self.pods.insert(key, entry);
-        is_new
+        true
     }
 
     pub fn remove(&mut self, key: &Key) {
         self.leave(key);
-        self.pods.remove(key);
+        if let Some(entry) = self.pods.remove(key) {
+            self.nominees.remove(&(entry.pod.nominated.clone(), key.clone()));
+        }
+    }
+    /// Whether it is this pod that waits under the key, and no namesake.
+    pub fn has(&self, key: &Key, pod: &PodInfo) -> bool {
+        self.pods.get(key).is_some_and(|entry| entry.pod.uid == pod.uid)
+    }
+
+    /// It is another scheduler's, for now.
+    pub fn hold(&mut self, key: &Key) {
+        self.leave(key);
+        if let Some(entry) = self.pods.get_mut(key) {
+            (entry.place, entry.attempts) = (Place::Held, 0);
+        }
+    }
+    /// The rules have changed: all are tried again.
+    pub fn release_all(&mut self) {
+        let resting = self.pods.iter().filter(|(_, entry)| entry.place != Place::InFlight);
+        for key in resting.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.make_ready(&key);
+        }
     }
 
     /// The most important pod that may be tried now.
@@ -109,10 +143,18 @@ impl Waiting {
         while let Some((_, key)) = self.later.first().filter(|(at, _)| *at <= now).cloned() {
             self.make_ready(&key);
         }
+        if self.came_early.0 != now.as_secs() {
+            self.came_early = (now.as_secs(), 0);
+        }
+        let is_early = self.ready.is_empty() && self.has_ready();
+        if let Some((_, key)) = self.early.first().filter(|_| is_early).cloned() {
+            self.came_early.1 += 1;
+            self.make_ready(&key);
+        }
         let (_, _, key) = self.ready.pop_first()?;
         let entry = self.pods.get_mut(&key)?;
         entry.place = Place::InFlight;
-        entry.attempts = entry.attempts.saturating_add(1);
+        entry.attempts = entry.attempts.saturating_add(u32::from(!is_early));
         entry.last_try = now;
         Some((key, entry.pod.clone()))
     }
@@ -125,12 +167,16 @@ impl Waiting {
     }
 
     /// It did not fit: it waits until something changes that may help it with the plug-ins in `by`.
-    pub fn park(&mut self, key: &Key, message: &str, by: Plugins, now: Duration) -> News {
-        let Some(entry) = self.pods.get_mut(key) else { return News::None };
+    pub fn park(&mut self, key: &Key, by: Plugins, now: Duration) {
+        let Some(entry) = self.pods.get_mut(key) else { return };
         let until = now + PARKED_AT_MOST;
         entry.place = Place::Parked(until, by);
         self.later.insert((until, key.clone()));
         self.parked.entry(by).or_default().insert(key.clone());
+    }
+    /// Notes that the pod is told `message`, unless that is no news.
+    pub fn tell(&mut self, key: &Key, message: &str, now: Duration) -> News {
+        let Some(entry) = self.pods.get_mut(key) else { return News::None };
         let news = match &entry.told {
             None => News::First,
             Some((told, _)) if told != message => News::Other,
@@ -144,19 +190,31 @@ impl Waiting {
     /// Binding failed: it is tried again after its backoff, whatever happens.
     pub fn retry(&mut self, key: &Key, now: Duration) {
         let Some(entry) = self.pods.get(key) else { return };
-        let at = now + self.backoff.after(entry.attempts);
+        let at = now + self.backoff.after(entry.attempts.max(1));
         self.postpone(key, at);
+    }
+    /// Something that was to be written for it was not: it is tried and told anew, unless it is being tried.
+    pub fn start_over(&mut self, key: &Key, now: Duration) {
+        let Some(entry) = self.pods.get_mut(key) else { return };
+        entry.told = None;
+        if matches!(entry.place, Place::Parked(..)) {
+            self.retry(key, now);
+        }
     }
 
     /// Room on `node` is being made for it, or on none.
     pub fn nominate(&mut self, key: &Key, node: &str) -> Option<Arc<PodInfo>> {
         let entry = self.pods.get_mut(key)?;
+        self.nominees.remove(&(entry.pod.nominated.clone(), key.clone()));
+        if !node.is_empty() {
+            self.nominees.insert((node.to_owned(), key.clone()));
+        }
         entry.pod = Arc::new(PodInfo { nominated: node.to_owned(), ..(*entry.pod).clone() });
         Some(entry.pod.clone())
     }
 
     /// Something changed: pods that it may help are tried again, after their backoff.
-    pub fn wake(&mut self, now: Duration, change: &Change<'_>, configuration: &Configuration) {
+    pub fn wake(&mut self, change: &Change<'_>, configuration: &Configuration) {
         let concerned = change.concerns();
         let groups = self.parked.iter().filter(|(by, _)| by.is_empty() || by.intersects(concerned));
         let mut woken = Vec::new();
@@ -171,12 +229,26 @@ impl Waiting {
         }
         for key in woken {
             let Some(entry) = self.pods.get(&key) else { continue };
-            // Others left to make room for it: it is expected.
-            let nominated = &entry.pod.nominated;
-            let awaited =
-                !nominated.is_empty() && matches!(change, Change::PodGone(gone) if gone.node == *nominated);
             let at = entry.last_try + self.backoff.after(entry.attempts);
-            if awaited || at <= now { self.make_ready(&key) } else { self.postpone(&key, at) }
+            let waits_for_victims = !entry.pod.nominated.is_empty();
+            self.postpone(&key, at);
+            if !waits_for_victims {
+                self.early.insert((at, key));
+            }
+        }
+        // Others leave to make room for these, whether they are parked or something else has woken them.
+        let Change::PodGone(gone) = change else { return };
+        let from = (gone.node.clone(), Key::default());
+        let awaited = self.nominees.range(from..).take_while(|(node, _)| *node == gone.node);
+        for key in awaited.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
+            self.hurry(&key);
+        }
+    }
+    /// Ends its backoff, or its wait for a change.
+    pub fn hurry(&mut self, key: &Key) {
+        if self.pods.get(key).is_some_and(|entry| matches!(entry.place, Place::Parked(..) | Place::Later(_)))
+        {
+            self.make_ready(key);
         }
     }
 
@@ -184,13 +256,13 @@ impl Waiting {
         self.later.first().map(|(at, _)| *at)
     }
     pub fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() || (!self.early.is_empty() && self.came_early.1 < EARLY_PER_SECOND)
     }
     pub fn keys(&self) -> Vec<Key> {
         self.pods.keys().cloned().collect()
     }
 
-    pub fn make_ready(&mut self, key: &Key) {
+    fn make_ready(&mut self, key: &Key) {
         self.leave(key);
         if let Some(entry) = self.pods.get_mut(key) {
             entry.place = Place::Ready;
@@ -212,6 +284,7 @@ impl Waiting {
             }
             Place::Later(at) => {
                 self.later.remove(&(at, key.clone()));
+                self.early.remove(&(at, key.clone()));
             }
             Place::Parked(until, by) => {
                 self.later.remove(&(until, key.clone()));
@@ -222,14 +295,17 @@ impl Waiting {
                     }
                 }
             }
-            Place::InFlight => {}
+            Place::InFlight | Place::Held => {}
         }
     }
 }
 
 /// Whatever may change on a pod that waits and matters to where it can go.
 fn is_same(a: &PodInfo, b: &PodInfo) -> bool {
-    a.labels == b.labels && a.needs == b.needs && a.relations == b.relations
+    a.labels == b.labels
+        && a.needs == b.needs
+        && a.relations == b.relations
+        && a.device_claims == b.device_claims
 }
 
 #[cfg(test)]
@@ -250,7 +326,8 @@ mod tests {
     }
     fn park(waiting: &mut Waiting, seconds: u64) -> News {
         let by = [Plugin::NodeResourcesFit].into_iter().collect();
-        waiting.park(&key("a"), "no", by, Duration::from_secs(seconds))
+        waiting.park(&key("a"), by, Duration::from_secs(seconds));
+        waiting.tell(&key("a"), "no", Duration::from_secs(seconds))
     }
 
     #[test]
@@ -268,22 +345,29 @@ mod tests {
     fn a_parked_pod_waits_for_a_change_that_helps_and_its_backoff() {
         let mut waiting = Waiting::new(Backoff::SCHEDULER);
         let (other, configuration) = (pod("other", 0), Configuration::default());
-        let wake = |waiting: &mut Waiting, seconds: u64, change: &Change<'_>| {
-            waiting.wake(Duration::from_secs(seconds), change, &configuration);
+        let wake = |waiting: &mut Waiting, change: &Change<'_>| {
+            waiting.wake(change, &configuration);
         };
         waiting.put(key("a"), pod("a", 0));
         assert_eq!(next(&mut waiting, 10), "a");
         assert_eq!(park(&mut waiting, 10), News::First);
         waiting.put(key("a"), pod("a", 0));
         assert_eq!(next(&mut waiting, 100), "", "nothing changed");
-        wake(&mut waiting, 10, &Change::PodPlaced(&other));
+        wake(&mut waiting, &Change::PodPlaced(&other));
         assert_eq!(next(&mut waiting, 100), "", "nothing that helps");
-        wake(&mut waiting, 10, &Change::PodGone(&other));
-        assert_eq!(next(&mut waiting, 10), "", "backing off");
+        wake(&mut waiting, &Change::PodGone(&other));
+        waiting.put(key("lesser"), pod("lesser", -1));
+        assert_eq!(next(&mut waiting, 10), "lesser", "backing off for whoever is ready");
+        for _ in 0..EARLY_PER_SECOND {
+            assert_eq!(next(&mut waiting, 10), "a", "nobody else is");
+            park(&mut waiting, 10);
+            wake(&mut waiting, &Change::PodGone(&other));
+        }
+        assert_eq!(next(&mut waiting, 10), "", "enough for one second");
         assert_eq!(waiting.next_at(), Some(Duration::from_secs(11)));
         assert_eq!(next(&mut waiting, 11), "a");
         assert_eq!(park(&mut waiting, 11), News::None, "said already");
-        wake(&mut waiting, 60, &Change::PodGone(&other));
+        wake(&mut waiting, &Change::PodGone(&other));
         assert_eq!(next(&mut waiting, 60), "a", "its backoff is over");
         park(&mut waiting, 60);
         assert_eq!(next(&mut waiting, 359), "");
@@ -298,8 +382,10 @@ mod tests {
         next(&mut waiting, 10);
         park(&mut waiting, 10);
         waiting.nominate(&key("a"), "n1");
-        let gone = PodInfo { node: "n1".to_owned(), ..PodInfo::default() };
-        waiting.wake(Duration::from_secs(10), &Change::PodGone(&gone), &Configuration::default());
-        assert_eq!(next(&mut waiting, 10), "a");
+        for (node, wanted) in [("n2", ""), ("n1", "a")] {
+            let gone = PodInfo { node: node.to_owned(), ..PodInfo::default() };
+            waiting.wake(&Change::PodGone(&gone), &Configuration::default());
+            assert_eq!(next(&mut waiting, 10), wanted, "a pod left {node}");
+        }
     }
 }

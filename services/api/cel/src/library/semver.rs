@@ -33,7 +33,7 @@ impl Semver {
         self.numbers.cmp(&other.numbers).then(pre)
     }
 
-    fn parse(text: &str) -> Result<Semver, String> {
+    pub(crate) fn parse(text: &str) -> Result<Semver, String> {
         if text.is_empty() {
             return Err("Version string empty".to_owned());
         }

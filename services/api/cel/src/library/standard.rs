@@ -262,7 +262,7 @@ fn contained<'a>(meter: &mut Meter, _: &Call, args: &[Value<'a>]) -> Outcome<'a>
             }
         }
         [key, Value::Map(map)] => match map.get(key) {
-            Some(Ok(_)) => bool_value(true),
+            Some(Ok(_)) => bool_value(!map.makes_up(key)),
             Some(Err(err)) => Err(err),
             None => bool_value(false),
         },

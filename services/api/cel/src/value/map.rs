@@ -30,6 +30,8 @@ enum Repr<'a> {
 pub(crate) struct Entries<'a> {
     entries: BTreeMap<Key<'a>, (Value<'a>, Value<'a>)>,
     depth: u16,
+    /// What looking up any other key gives. Such a key is still not `in` the map.
+    pub otherwise: Option<Value<'a>>,
 }
 
 #[derive(Debug, Clone)]
@@ -118,6 +120,9 @@ impl<'a> Entries<'a> {
             self.entries.remove(&key);
         }
     }
+    fn look_up(&self, key: &Key<'a>) -> Option<Value<'a>> {
+        self.entries.get(key).map(|(_, value)| value).or(self.otherwise.as_ref()).cloned()
+    }
     pub fn contains(&self, key: &Value<'a>) -> bool {
         Key::of(key).is_some_and(|key| self.entries.contains_key(&key))
     }
@@ -171,9 +176,14 @@ impl<'a> Map<'a> {
             },
             Repr::Entries(entries) => {
                 let key = Key::sought(key)?;
-                entries.entries.get(&key).map(|(_, value)| Ok(value.clone()))
+                entries.look_up(&key).map(Ok)
             }
         }
+    }
+
+    /// The key is not there, though looking it up gives something.
+    pub(crate) fn makes_up(&self, key: &Value<'a>) -> bool {
+        matches!(&self.0, Repr::Entries(entries) if entries.otherwise.is_some() && !entries.contains(key))
     }
 
     /// The value of a text key. `json_name` is the key as JSON has it, where the caller knows it already.
@@ -198,7 +208,7 @@ impl<'a> Map<'a> {
             },
             Repr::Entries(entries) => {
                 let key = Key::Text(Text::Shared(key.into()));
-                entries.entries.get(&key).map(|(_, value)| Ok(value.clone()))
+                entries.look_up(&key).map(Ok)
             }
         }
     }

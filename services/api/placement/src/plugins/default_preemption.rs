@@ -11,14 +11,16 @@ use std::sync::Arc;
 use api_machinery::LabelSelector as Selector;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-use crate::cluster::{Cluster, Nodes};
+use crate::cluster::Cluster;
 use crate::counts::Counts;
+use crate::devices::Failure;
 use crate::model::{NodeInfo, PodInfo};
 use crate::owners::Owners;
-use crate::place::{Company, Unschedulable, histogram, volumes};
-use crate::plugins::{Ask, filter};
+use crate::place::{Company, Unschedulable, histogram, volumes, with_company};
+use crate::plugins::dynamic_resources::Claims;
+use crate::plugins::{Ask, Plugin, filter};
 use crate::profile::Profile;
-use crate::results::{nominees, with_nominees};
+use crate::results::{Results, with_nominees};
 use crate::selector::compile;
 
 #[derive(Debug, Clone)]
@@ -64,7 +66,7 @@ const CANDIDATES_IN_COMPANY: usize = 100;
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 
-/// The node where the least is lost. What there is to say about it goes into `why`.
+/// Post-filter: the node where the least is lost. What there is to say about it goes into `why`.
 pub fn preempt(
     pod: &PodInfo,
     cluster: &mut Cluster,
@@ -72,20 +74,33 @@ pub fn preempt(
     why: &mut Unschedulable,
     tie: u64,
 ) -> Option<Preemption> {
-    if why.nodes == 0 || !profile.preempts {
-        return None;
+    let is_on = |plugin| why.nodes > 0 && why.error.is_none() && profile.post_filters.contains(plugin);
+    let (deallocates, preempts) = (is_on(Plugin::DynamicResources), is_on(Plugin::DefaultPreemption));
+    why.deallocate.take_if(|_| !deallocates);
+    // The plug-in for devices speaks first: an idle claim is missed less than a pod.
+    let mut said = Vec::new();
+    if deallocates {
+        let (text, is_all) = match (&why.deallocate, &why.everywhere) {
+            (Some(_), _) => ("deallocation of ResourceClaim completed", true),
+            // Upstream's words when another plug-in ended the attempt before this one was prepared.
+            (_, Some(_)) if !why.by.contains(Plugin::DynamicResources) => ("not found", true),
+            (_, None) if !pod.device_claims.is_empty() => ("still not schedulable", false),
+            _ => ("no new claims to deallocate", false),
+        };
+        if is_all {
+            why.preemption = text.to_owned();
+            return None;
+        }
+        said.push(text.to_owned());
     }
-    match candidates(pod, cluster, profile, why, tie) {
-        Ok(best) => Some(best),
-        Err(text) => {
-            // Upstream's plug-in for devices speaks first, and has nothing to say unless it was prepared.
-            why.preemption = match why.everywhere {
-                Some(_) => "not found".to_owned(),
-                None => format!("no new claims to deallocate, preemption: {text}"),
-            };
-            None
+    if preempts {
+        match candidates(pod, cluster, profile, why, tie) {
+            Ok(best) => return Some(best),
+            Err(text) => said.push(format!("preemption: {text}")),
         }
     }
+    why.preemption = said.join(", ");
+    None
 }
 
 fn candidates(
@@ -98,8 +113,7 @@ fn candidates(
     if !pod.needs.may_preempt {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
-    let Cluster { nodes, counts, owners, priorities, storage, budgets, results, .. } = cluster;
-    let volumes = volumes(pod, profile, storage)?;
+    let Cluster { nodes, counts, owners, priorities, storage, budgets, results, devices, .. } = cluster;
     let made = nodes.slot(&pod.nominated).filter(|slot| why.preemptible.contains(slot));
     let made = made.and_then(|slot| nodes.at(slot));
     if made.is_some_and(|node| node.pods.iter().any(|one| one.is_victim && one.priority() < pod.priority())) {
@@ -119,21 +133,28 @@ fn candidates(
     let mut best: Option<(Cost, usize, Vec<Arc<PodInfo>>)> = None;
     if !nobody_is_less && !potential.is_empty() {
         let company = Company::new(pod, profile, owners, counts, nodes).is_hard();
+        let volumes = volumes(pod, profile, storage)?;
+        let mut claims = Claims::new(pod, profile, devices)?;
         let (percent, least) = profile.candidates;
-        let most = if company { CANDIDATES_IN_COMPANY } else { usize::MAX };
+        let most = if company || claims.is_some() { CANDIDATES_IN_COMPANY } else { usize::MAX };
         let wanted = (potential.len() * percent / 100).max(least).min(most);
-        let start = usize::try_from(tie % potential.len() as u64).unwrap_or(0);
+        let start =
+            usize::try_from(tie.wrapping_mul(wanted as u64 | 1) % potential.len() as u64).unwrap_or(0);
         let mut found = 0;
         let budgets: Vec<&Budget> = budgets.values().collect();
         let ask = Ask { pod, profile, nodes, storage, volumes: volumes.as_ref() };
         // Budgets and the company change without the node; and a pod for one node is like no other.
-        let is_plain = !company && volumes.is_none() && pod.needs.drawn.names().is_none();
+        let is_plain = !company && Results::hold_for(pod) && pod.needs.drawn.names().is_none();
         let mut known = (is_plain && budgets.is_empty()).then(|| results.trials(&ask));
         let mut trial = Trial { ask, counts, owners, company };
         for slot in potential[start..].iter().chain(&potential[..start]) {
+            // Whom a nominee keeps away depends on labels, in which pods of one kind may differ.
+            let is_alike = nodes
+                .at(*slot)
+                .is_some_and(|node| node.nominees.iter().all(|one| one.relations.away.is_empty()));
             let fresh;
-            let trialled: &Trialled = match &mut known {
-                Some(known) => known.entry(*slot).or_insert_with(|| trial.victims(*slot, &budgets)),
+            let trialled: &Trialled = match known.as_mut().filter(|_| is_alike) {
+                Some(known) => known[*slot].get_or_insert_with(|| trial.victims(*slot, &budgets)),
                 None => {
                     fresh = trial.victims(*slot, &budgets);
                     &fresh
@@ -141,11 +162,21 @@ fn candidates(
             };
             match trialled {
                 Ok((cost, victims)) => {
-                    found += 1;
+                    // Nobody is preempted for a device, nor where the pod would then lack one.
+                    match claims.as_mut().zip(nodes.at(*slot)).map(|(claims, node)| claims.judge(node)) {
+                        Some(Err(Failure::Error(error))) => return Err(error),
+                        Some(Err(Failure::Refused(reason))) => {
+                            why.by.insert(Plugin::DynamicResources);
+                            *reasons.entry(reason.into()).or_default() += 1;
+                            continue;
+                        }
+                        Some(Ok(_)) | None => found += 1,
+                    }
                     if best.as_ref().is_none_or(|(least, ..)| cost < least) {
                         best = Some((*cost, *slot, victims.clone()));
                     }
                 }
+                Err(_) if best.is_some() => {}
                 Err(refusal) => {
                     refusal.iter().for_each(|reason| *reasons.entry(reason.clone()).or_default() += 1);
                 }
@@ -251,18 +282,17 @@ impl Trial<'_> {
     fn fits(&mut self, node: &NodeInfo, slot: usize) -> Result<(), Vec<Cow<'static, str>>> {
         let Trial { ask, counts, owners, company } = self;
         let crowded = with_nominees(ask, node);
-        let verdict = filter(ask, crowded.as_ref().unwrap_or(node)).and_then(|()| {
-            if !*company {
-                return Ok(());
-            }
-            let nodes: &Nodes = ask.nodes;
-            nominees(ask, node).for_each(|other| counts.shift(other, slot, 1, nodes));
-            let company = Company::new(ask.pod, ask.profile, owners, counts, nodes);
-            let verdict = company.filter(slot, ask.profile, counts);
-            nominees(ask, node).for_each(|other| counts.shift(other, slot, -1, nodes));
-            verdict
-        });
-        verdict.map_err(|(_, refusal)| refusal.reasons)
+        filter(ask, crowded.as_ref().unwrap_or(node)).map_err(|(_, refusal)| refusal.reasons)?;
+        let mut verdict = Ok(());
+        if *company {
+            verdict = Company::new(ask.pod, ask.profile, owners, counts, ask.nodes).filter(
+                slot,
+                ask.profile,
+                counts,
+            );
+        }
+        let verdict = verdict.and_then(|()| with_company(ask, slot, *company, owners, counts));
+        verdict.map_err(|(_, reason)| vec![reason.text.into()])
     }
 }
 

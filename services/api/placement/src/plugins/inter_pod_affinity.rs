@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use crate::change::Change;
 use crate::cluster::Nodes;
 use crate::counts::{Counts, Ground, Question};
-use crate::model::{Labels, PodInfo, Term};
-use crate::plugins::{Refusal, Verdict};
+use crate::model::PodInfo;
+use crate::plugins::Reason;
 use crate::profile::Profile;
-use crate::selector::{Namespaces, Whom};
+use crate::selector::Whom;
 use crate::topology::Tally;
 
 pub(crate) const TOWARDS: &str = "node(s) didn't match pod affinity rules";
@@ -77,18 +77,19 @@ impl InterPod {
     pub fn is_hard(&self) -> bool {
         !(self.towards.is_empty() && self.away.is_empty() && self.others_away.is_empty())
     }
-    pub fn filter(&self, slot: usize, counts: &Counts) -> Verdict {
+    #[inline]
+    pub fn filter(&self, slot: usize, counts: &Counts) -> Result<(), Reason> {
         for asked in &self.towards {
             let domain = counts.domain(*asked, slot);
             if domain == 0 || (counts.pods(*asked).at(domain) == 0 && !self.starts_group) {
-                return Err(Refusal::for_good(TOWARDS));
+                return Err(Reason::for_good(TOWARDS));
             }
         }
         if self.away.iter().any(|asked| counts.pods(*asked).at(counts.domain(*asked, slot)) > 0) {
-            return Err(Refusal::for_now(AWAY));
+            return Err(Reason::for_now(AWAY));
         }
         if self.others_away.iter().any(|(key, tally)| tally.at(counts.domain_of_key(*key, slot)) > 0) {
-            return Err(Refusal::for_now(OTHERS_AWAY));
+            return Err(Reason::for_now(OTHERS_AWAY));
         }
         Ok(())
     }
@@ -104,46 +105,31 @@ impl InterPod {
         let wishes: Vec<i64> = slots.iter().map(wish).collect();
         let least = wishes.iter().copied().min().unwrap_or(0);
         let range = wishes.iter().copied().max().unwrap_or(0) - least;
-        let score = |wish: &i64| if range == 0 { 0 } else { 100 * (wish - least) / range };
+        let score = |wish: &i64| (100.0 * ((wish - least) as f64 / range.max(1) as f64)) as i64;
         Some(wishes.iter().map(score).collect())
     }
 }
 
 pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
     let relations = &pod.relations;
-    // Namespaces' labels are not at hand: a term that selects by them may match.
-    let matches = |terms: &[Term], other: &PodInfo| {
-        !terms.is_empty()
-            && terms.iter().all(|term| {
-                let whom = Whom { namespace_selector: None, ..term.whom.clone() };
-                let anywhere = term.whom.namespace_selector.is_some();
-                let whom =
-                    if anywhere { Whom { namespaces: vec![other.namespace.clone()], ..whom } } else { whom };
-                whom.matches(other, &Namespaces::new())
-            })
+    let draws = |other: &PodInfo| {
+        !relations.towards.is_empty() && relations.towards.iter().all(|term| term.whom.may_match(other))
     };
-    let differs = |key: &str, before: &Labels, after: &Labels| before.get(key) != after.get(key);
+    let repels = |other: &PodInfo| relations.away.iter().any(|term| term.whom.may_match(other));
+    // When the last of its own group leaves, it may begin the group anew.
+    let stood_in_the_way = |other: &PodInfo| repels(other) || (draws(other) && draws(pod));
     match change {
-        Change::PodPlaced(other) => matches(&relations.towards, other),
-        Change::PodGone(other) => matches(&relations.away, other) || matches(&other.relations.away, pod),
+        Change::PodPlaced(other) => draws(other),
+        Change::PodGone(other) => {
+            stood_in_the_way(other) || other.relations.away.iter().any(|term| term.whom.may_match(pod))
+        }
         Change::PodChanged(before, after) => {
-            (!matches(&relations.towards, before) && matches(&relations.towards, after))
-                || (matches(&relations.away, before) && !matches(&relations.away, after))
+            before.labels != after.labels && (draws(after) || stood_in_the_way(before))
         }
-        Change::NodeAdded(node) => {
-            !relations.away.is_empty()
-                || relations.towards.iter().any(|term| node.labels.contains_key(&term.key))
-                || relations.towards.is_empty()
-        }
-        Change::NodeChanged(before, after) => {
-            let gained = |term: &Term| after.labels.contains_key(&term.key);
-            let moved = |term: &&Term| differs(&term.key, &before.labels, &after.labels);
-            relations.towards.iter().filter(moved).any(gained)
-                || relations.away.iter().any(|term| moved(&term))
-                || (!relations.has_terms() && before.labels != after.labels)
-        }
-        Change::NodeGone(_) | Change::Claim(..) | Change::Storage => false,
-        Change::Namespace => true,
+        // A node takes its pods along, and which keys those care for is not at hand.
+        Change::NodeChanged(before, after) => before.labels != after.labels,
+        Change::NodeAdded(_) | Change::NodeGone(_) | Change::Namespace => true,
+        _ => false,
     }
 }
 
@@ -151,6 +137,7 @@ pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
 mod tests {
     use super::*;
     use crate::cluster::Cluster;
+    use crate::model::Labels;
     use crate::model::testing::{cluster, node, pod};
     use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! The rules, one file each under upstream's names.
 //!
-//! A file says what its rule has to say at upstream's extension points, as plain functions: `filter` (may this pod
+//! A file says what its rule has to say at the extension [`points`], as plain functions: `filter` (may this pod
 //! be on this node?), `score` (how good is it there, 0 to 100 or in the file's own measure), and `helped_by`, the
 //! queueing hint (may this change let a pod in that the rule refused?). A rule about the pod and one node is
 //! a row in [`FILTERS`], and its result is kept until the node changes. The two rules about where *other* pods are,
@@ -8,12 +8,15 @@
 
 pub(crate) mod balanced_allocation;
 pub(crate) mod default_preemption;
+pub(crate) mod dynamic_resources;
 pub(crate) mod image_locality;
 pub(crate) mod inter_pod_affinity;
 pub(crate) mod node_affinity;
+pub(crate) mod node_declared_features;
 pub(crate) mod node_name;
 pub(crate) mod node_ports;
 pub(crate) mod node_unschedulable;
+pub(crate) mod points;
 pub(crate) mod resources_fit;
 pub(crate) mod taint_toleration;
 pub(crate) mod topology_spread;
@@ -53,10 +56,11 @@ pub enum Plugin {
     NodeResourcesBalancedAllocation,
     ImageLocality,
     DefaultBinder,
+    NodeDeclaredFeatures,
 }
 
 impl Plugin {
-    pub const ALL: [Plugin; 19] = [
+    pub const ALL: [Plugin; 20] = [
         Plugin::SchedulingGates,
         Plugin::PrioritySort,
         Plugin::NodeUnschedulable,
@@ -76,6 +80,7 @@ impl Plugin {
         Plugin::NodeResourcesBalancedAllocation,
         Plugin::ImageLocality,
         Plugin::DefaultBinder,
+        Plugin::NodeDeclaredFeatures,
     ];
     pub fn named(name: &str) -> Option<Plugin> {
         Plugin::ALL.into_iter().find(|plugin| plugin.name() == name)
@@ -99,6 +104,8 @@ impl Plugin {
             Plugin::VolumeZone => volume_zone::helped_by(pod, change),
             Plugin::PodTopologySpread => topology_spread::helped_by(pod, change),
             Plugin::InterPodAffinity => inter_pod_affinity::helped_by(pod, change),
+            Plugin::DynamicResources => dynamic_resources::helped_by(pod, change),
+            Plugin::NodeDeclaredFeatures => node_declared_features::helped_by(pod, change),
             _ => false,
         }
     }
@@ -160,6 +167,22 @@ impl Refusal {
     }
 }
 
+/// A [`Refusal`] that takes no memory, for rules that are asked about every node for every pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Reason {
+    pub text: &'static str,
+    pub for_good: bool,
+}
+
+impl Reason {
+    pub fn for_good(text: &'static str) -> Reason {
+        Reason { text, for_good: true }
+    }
+    pub fn for_now(text: &'static str) -> Reason {
+        Reason { text, for_good: false }
+    }
+}
+
 pub(crate) type Verdict = Result<(), Refusal>;
 
 /// What a rule about one node is given beside it.
@@ -176,7 +199,7 @@ pub(crate) struct Ask<'a> {
 type Filter = fn(&Ask<'_>, &NodeInfo) -> Verdict;
 
 /// In upstream's order: the first refusal is the one that is told.
-const FILTERS: [(Plugin, Filter); 10] = [
+const FILTERS: [(Plugin, Filter); 11] = [
     (Plugin::NodeUnschedulable, node_unschedulable::filter),
     (Plugin::NodeName, node_name::filter),
     (Plugin::TaintToleration, taint_toleration::filter),
@@ -187,6 +210,7 @@ const FILTERS: [(Plugin, Filter); 10] = [
     (Plugin::NodeVolumeLimits, volume_limits::filter),
     (Plugin::VolumeBinding, volume_binding::filter),
     (Plugin::VolumeZone, volume_zone::filter),
+    (Plugin::NodeDeclaredFeatures, node_declared_features::filter),
 ];
 
 /// All rules about the pod and this one node.

@@ -7,26 +7,20 @@ use crate::model::{NodeInfo, PodInfo};
 use crate::plugins::{Ask, Refusal, Verdict};
 
 pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let some = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    if some(&toleration.effect).is_some_and(|effect| effect != taint.effect) {
+    let [effect, key, operator, given, value] =
+        [&toleration.effect, &toleration.key, &toleration.operator, &toleration.value, &taint.value]
+            .map(|text| text.as_deref().unwrap_or_default());
+    if !effect.is_empty() && effect != taint.effect {
         return false;
     }
-    let operator = some(&toleration.operator).unwrap_or_else(|| "Equal".to_owned());
-    match some(&toleration.key) {
+    let numbers = || Some((value.parse::<i64>().ok()?, given.parse::<i64>().ok()?));
+    match operator {
         // Without a key, `Exists` tolerates everything.
-        None => operator == "Exists",
-        Some(key) if key != taint.key => false,
-        Some(_) => {
-            let given = toleration.value.clone().unwrap_or_default();
-            let value = taint.value.clone().unwrap_or_default();
-            let numbers = || Some((value.parse::<i64>().ok()?, given.parse::<i64>().ok()?));
-            match operator.as_str() {
-                "Exists" => true,
-                "Lt" => numbers().is_some_and(|(value, given)| value < given),
-                "Gt" => numbers().is_some_and(|(value, given)| value > given),
-                _ => given == value,
-            }
-        }
+        "Exists" => key.is_empty() || key == taint.key,
+        _ if key != taint.key => false,
+        "Lt" => numbers().is_some_and(|(value, given)| value < given),
+        "Gt" => numbers().is_some_and(|(value, given)| value > given),
+        _ => given == value,
     }
 }
 

@@ -7,7 +7,7 @@ use crate::cluster::Nodes;
 use crate::counts::{Counts, Ground, Question};
 use crate::model::{Constraint, Labels, PodInfo};
 use crate::owners::Owners;
-use crate::plugins::{Refusal, Verdict};
+use crate::plugins::Reason;
 use crate::profile::Profile;
 use crate::selector::Whom;
 use crate::topology::{Domain, Tally};
@@ -89,15 +89,16 @@ impl Spread {
     pub fn is_hard(&self) -> bool {
         !self.hard.is_empty()
     }
-    pub fn filter(&self, slot: usize, counts: &Counts) -> Verdict {
+    #[inline]
+    pub fn filter(&self, slot: usize, counts: &Counts) -> Result<(), Reason> {
         for constraint in &self.hard {
             let domain = counts.domain(constraint.asked, slot);
             if domain == 0 {
-                return Err(Refusal::for_good(NO_LABEL));
+                return Err(Reason::for_good(NO_LABEL));
             }
             let here = counts.pods(constraint.asked).at(domain);
             if here + constraint.own - constraint.least > constraint.max_skew {
-                return Err(Refusal::for_now(NOT_EVEN));
+                return Err(Reason::for_now(NOT_EVEN));
             }
         }
         Ok(())
@@ -207,21 +208,26 @@ fn selects(selector: Option<&Selector>, labels: &Labels) -> bool {
 
 pub(crate) fn helped_by(pod: &PodInfo, change: &Change<'_>) -> bool {
     let constraints = || pod.relations.spread.iter().filter(|one| one.hard);
+    // Refused without constraints of its own, it has the profile's, whose selector is not at hand.
     let counts = |other: &PodInfo| {
         other.namespace == pod.namespace
-            && constraints().any(|one| selects(one.selector.as_ref(), &other.labels))
+            && (pod.spreads_by_default()
+                || constraints().any(|one| selects(one.selector.as_ref(), &other.labels)))
     };
     let has_labels = |labels: &Labels| constraints().all(|one| labels.contains_key(&one.key));
     match change {
         Change::NodeAdded(node) | Change::NodeGone(node) => has_labels(&node.labels),
+        // Any label may decide whether the node counts.
         Change::NodeChanged(before, after) => {
-            let (had, has) = (has_labels(&before.labels), has_labels(&after.labels));
-            let moved = constraints().any(|one| before.labels.get(&one.key) != after.labels.get(&one.key));
-            had != has || (has && (moved || before.taints != after.taints))
+            (has_labels(&before.labels) || has_labels(&after.labels))
+                && (before.labels != after.labels || before.taints != after.taints)
         }
         Change::PodPlaced(other) | Change::PodGone(other) => counts(other),
-        Change::PodChanged(before, after) => counts(before) != counts(after),
-        Change::Namespace | Change::Claim(..) | Change::Storage => false,
+        Change::PodChanged(before, after) => {
+            (counts(before) || counts(after))
+                && (before.labels != after.labels || before.is_deleting != after.is_deleting)
+        }
+        _ => false,
     }
 }
 
@@ -300,7 +306,7 @@ mod tests {
         let mut cluster = zones(&[("a", 0)]);
         cluster.see_node((*node("x", json!({})).facts).clone());
         let spread = spread(&asks(json!({})), &mut cluster);
-        assert_eq!(spread.filter(1, &cluster.counts), Err(Refusal::for_good(NO_LABEL)));
+        assert_eq!(spread.filter(1, &cluster.counts), Err(Reason::for_good(NO_LABEL)));
     }
 
     #[test]

@@ -9,9 +9,8 @@ mod allocation;
 mod slices;
 
 use std::collections::HashSet;
-use std::sync::{Arc, LazyLock};
 
-use api_cel::{Decl, Env, Type};
+use api_cel::Type;
 use api_machinery::{Document, Field, Gvr};
 use serde_json::{Map, Value};
 
@@ -348,7 +347,7 @@ fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
             errors.push(expression.field.too_long(MAX_EXPRESSION_BYTES));
             continue;
         }
-        match api_cel::compile(&DEVICE, expression.text()) {
+        match api_cel::compile(&api_cel::device::ENV, expression.text()) {
             Err(issues) => {
                 let why = format!("compilation failed: {}", api_cel::render(&issues));
                 errors.push(expression.field.invalid(expression.text(), why));
@@ -364,22 +363,6 @@ fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
         }
     }
 }
-
-/// What a selector may speak of: one device.
-static DEVICE: LazyLock<Env> = LazyLock::new(|| {
-    let by_domain = |values: Decl| {
-        let most = Some(slices::MAX_ATTRIBUTES as u64);
-        Arc::new(Decl::map(Decl::map(values, most), most))
-    };
-    let fields = [
-        ("driver", Arc::new(Decl::string(Some(63)))),
-        ("attributes", by_domain(Decl::dynamic())),
-        ("capacity", by_domain(Decl::of_type(Type::Opaque("kubernetes.Quantity")))),
-        ("allowMultipleAllocations", Arc::new(Decl::boolean())),
-    ];
-    let fields = fields.map(|(name, decl)| (name.to_owned(), api_cel::Field { decl, required: true }));
-    Env::kubernetes().bindings().declared("device", Arc::new(Decl::object("kubernetes.DRADevice", fields, 2)))
-});
 
 fn check_opaque(opaque: &At<'_>, errors: &mut Errors) {
     if !opaque.is_set() {

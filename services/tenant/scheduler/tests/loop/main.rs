@@ -1,5 +1,7 @@
 //! The scheduler against a cluster in memory.
 
+mod devices;
+
 use std::sync::Arc;
 
 use api_machinery::{Gvr, Reason, Status};
@@ -38,6 +40,14 @@ fn pod(api: &FakeApi, name: &str, cpu: &str, priority: i32) {
 fn node_of(api: &FakeApi, name: &str) -> String {
     let pod = api.read(&PODS, "d", name).unwrap_or(Value::Null);
     pod["spec"]["nodeName"].as_str().unwrap_or_default().to_owned()
+}
+fn is_deleting(api: &FakeApi, name: &str) -> bool {
+    !api.read(&PODS, "d", name).unwrap()["metadata"]["deletionTimestamp"].is_null()
+}
+/// Reason and message of its condition.
+fn told(api: &FakeApi, name: &str) -> String {
+    let condition = &api.read(&PODS, "d", name).unwrap()["status"]["conditions"][0];
+    ["reason", "message"].map(|part| condition[part].as_str().unwrap_or_default()).join(": ")
 }
 fn reasons(api: &FakeApi) -> Vec<String> {
     let events = api.all(&EVENTS).into_iter();
@@ -93,6 +103,8 @@ async fn a_refused_binding_is_tried_again() {
     api.fail_next("bind", "pods", Status::failure(500, Reason::InternalError, "not now"));
     node(&api, "n1", "1");
     pod(&api, "a", "1", 0);
+    let why = "SchedulerError: running Bind plugin \"DefaultBinder\": not now";
+    until("it is told", || told(&api, "a") == why).await;
     until("it is bound in the end", || node_of(&api, "a") == "n1").await;
 }
 
@@ -206,4 +218,38 @@ async fn a_gated_pod_is_left_alone_until_its_gates_are_gone() {
     assert_eq!(node_of(&api, "g"), "");
     api.put(&PODS, gated(json!([])));
     until("it is bound", || node_of(&api, "g") == "n1").await;
+}
+
+/// Time is paused: it passes only while the scheduler waits for a timer.
+#[tokio::test(start_paused = true)]
+async fn preemptors_follow_their_victims_without_a_backoff() {
+    let (api, _stop) = start();
+    let names = |of: &'static str| (0..5).map(move |at| format!("{of}{at}"));
+    names("n").for_each(|name| node(&api, &name, "1"));
+    names("low").for_each(|name| pod(&api, &name, "1", 0));
+    until("the nodes are full", || names("low").all(|name| !node_of(&api, &name).is_empty())).await;
+    let began = tokio::time::Instant::now();
+    names("high").for_each(|name| pod(&api, &name, "1", 9));
+    for name in names("low") {
+        until("it is asked to go", || is_deleting(&api, &name)).await;
+        api.remove(&PODS, "d", &name);
+    }
+    until("all have a node", || names("high").all(|name| !node_of(&api, &name).is_empty())).await;
+    assert_eq!(began.elapsed().as_secs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_that_was_kept_for_a_deleted_pod_goes_to_another() {
+    let (api, _stop) = start();
+    node(&api, "n1", "2");
+    pod(&api, "victim", "1", 0);
+    until("the first is bound", || node_of(&api, "victim") == "n1").await;
+    pod(&api, "greater", "2", 9);
+    until("it is asked to go", || is_deleting(&api, "victim")).await;
+    pod(&api, "small", "1", 0);
+    until("the small one waits", || told(&api, "small").contains("Insufficient cpu")).await;
+    let began = tokio::time::Instant::now();
+    api.remove(&PODS, "d", "greater");
+    until("it gets the room", || node_of(&api, "small") == "n1").await;
+    assert_eq!(began.elapsed().as_secs(), 0);
 }

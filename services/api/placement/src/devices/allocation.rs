@@ -1,0 +1,110 @@
+//! What a search found, as a claim's `status.allocation`.
+
+use std::rc::Rc;
+
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceRequestAllocationResult,
+    ResourceClaim,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use uuid::Uuid;
+
+use super::pool::Reach;
+use super::request::Alternative;
+use super::search::Pick;
+use crate::model::NodeFacts;
+
+pub(super) fn of(claim: &ResourceClaim, picks: &[Rc<Pick<'_>>], node: &NodeFacts) -> AllocationResult {
+    let picks: Vec<&Pick<'_>> =
+        picks.iter().map(Rc::as_ref).filter(|pick| pick.wanted.is_of(claim)).collect();
+    let mut served: Vec<&Alternative<'_>> = picks.iter().map(|pick| pick.wanted).collect();
+    served.dedup_by_key(|one| &one.name);
+    let devices = DeviceAllocationResult {
+        config: unless_empty(configuration(claim, &served)),
+        results: unless_empty(picks.iter().map(|pick| result(pick)).collect()),
+    };
+    AllocationResult {
+        allocation_timestamp: None,
+        devices: Some(devices),
+        node_selector: nodes(&picks, node),
+    }
+}
+
+fn result(pick: &Pick<'_>) -> DeviceRequestAllocationResult {
+    let (wanted, id, device) = (pick.wanted, pick.offer.id, pick.offer.device);
+    // Unique without a source of randomness: a claim is allocated once at each of its versions.
+    let share = || {
+        let claim = &wanted.claim.metadata;
+        let parts = (&claim.uid, &claim.resource_version, &wanted.name, id, &device.name);
+        Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{parts:?}").as_bytes()).to_string()
+    };
+    let consumed = device.capacity.keys().cloned().zip(pick.takes.iter().map(|one| Text(one.to_string())));
+    DeviceRequestAllocationResult {
+        request: wanted.name.clone(),
+        driver: id.driver.clone(),
+        pool: id.name.clone(),
+        device: device.name.clone(),
+        admin_access: wanted.is_admin.then_some(true),
+        tolerations: wanted.spec.tolerations.clone(),
+        share_id: device.is_shareable.then(share),
+        consumed_capacity: (device.is_shareable && !pick.takes.is_empty()).then(|| consumed.collect()),
+        binding_conditions: device.binding_conditions.clone(),
+        binding_failure_conditions: device.binding_failure_conditions.clone(),
+    }
+}
+
+/// Each class's once, and then the claim's: drivers let later ones win.
+fn configuration(claim: &ResourceClaim, served: &[&Alternative<'_>]) -> Vec<DeviceAllocationConfiguration> {
+    let mut all = Vec::new();
+    for (at, first) in served.iter().enumerate() {
+        let is_alike =
+            |other: &&Alternative<'_>| other.spec.device_class_name == first.spec.device_class_name;
+        if served[..at].iter().any(is_alike) {
+            continue;
+        }
+        let names: Vec<String> =
+            served.iter().copied().filter(is_alike).map(|one| one.name.clone()).collect();
+        all.extend(first.class.config.iter().flatten().map(|config| DeviceAllocationConfiguration {
+            opaque: config.opaque.clone(),
+            requests: (names.len() < served.len()).then(|| names.clone()),
+            source: "FromClass".to_owned(),
+        }));
+    }
+    for config in claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten()) {
+        if config.requests.is_none() || served.iter().any(|one| one.is_among(&config.requests)) {
+            let (opaque, requests) = (config.opaque.clone(), config.requests.clone());
+            all.push(DeviceAllocationConfiguration { opaque, requests, source: "FromClaim".to_owned() });
+        }
+    }
+    all
+}
+
+/// The nodes that reach all of the devices; `None` for all nodes.
+fn nodes(picks: &[&Pick<'_>], node: &NodeFacts) -> Option<NodeSelector> {
+    let (mut labels, mut fields) = (Vec::new(), Vec::new());
+    for device in picks.iter().map(|pick| pick.offer.device) {
+        if device.binds_to_node || matches!(*device.reach, Reach::Node(_)) {
+            let (key, operator) = ("metadata.name".to_owned(), "In".to_owned());
+            labels.clear();
+            fields = vec![NodeSelectorRequirement { key, operator, values: Some(vec![node.name.clone()]) }];
+            break;
+        }
+        // The API allows a slice exactly one term.
+        if let Reach::Selected(selector, _) = &*device.reach
+            && let Some(term) = selector.node_selector_terms.first()
+        {
+            for (all, more) in [(&mut labels, &term.match_expressions), (&mut fields, &term.match_fields)] {
+                let new: Vec<_> = more.iter().flatten().filter(|one| !all.contains(*one)).cloned().collect();
+                all.extend(new);
+            }
+        }
+    }
+    let term =
+        NodeSelectorTerm { match_expressions: unless_empty(labels), match_fields: unless_empty(fields) };
+    (term != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![term] })
+}
+
+fn unless_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
+}

@@ -1,0 +1,95 @@
+//! What is written for pods with ResourceClaims, and taken back.
+
+use super::*;
+
+const CLAIMS: Gvr = Gvr::new("resource.k8s.io", "v1", "resourceclaims");
+
+fn node_with(api: &FakeApi, name: &str, device: Value) {
+    node(api, name, "4");
+    api.put(
+        &Gvr::new("resource.k8s.io", "v1", "deviceclasses"),
+        json!({"metadata": {"name": "any"}, "spec": {}}),
+    );
+    let pool = json!({"name": name, "generation": 1, "resourceSliceCount": 1});
+    let spec = json!({"driver": "x.io", "nodeName": name, "pool": pool, "devices": [device]});
+    api.put(
+        &Gvr::new("resource.k8s.io", "v1", "resourceslices"),
+        json!({"metadata": {"name": name}, "spec": spec}),
+    );
+}
+fn claim(api: &FakeApi, name: &str) {
+    let spec = json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "any"}}]}});
+    api.put(&CLAIMS, json!({"metadata": {"name": name, "namespace": "d"}, "spec": spec}));
+}
+fn user(api: &FakeApi, name: &str, claim: &str) {
+    let spec = json!({"containers": [], "resourceClaims": [{"name": "c", "resourceClaimName": claim}]});
+    api.put(&PODS, json!({"metadata": {"name": name, "namespace": "d"}, "spec": spec}));
+}
+/// The pool of its device, and how many it is reserved for.
+fn state(api: &FakeApi, claim: &str) -> String {
+    let status = &api.read(&CLAIMS, "d", claim).unwrap()["status"];
+    let pool = status["allocation"]["devices"]["results"][0]["pool"].as_str().unwrap_or("nothing");
+    format!("{pool} for {}", status["reservedFor"].as_array().map_or(0, Vec::len))
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_share_a_claim_and_others_wait_for_its_device() {
+    let (api, _stop) = start();
+    node(&api, "n0", "4");
+    node_with(&api, "n1", json!({"name": "gpu"}));
+    api.fail_next("patch", "resourceclaims", Status::stale(&CLAIMS, "shared"));
+    for (name, claim) in [("a", "shared"), ("b", "shared"), ("c", "own")] {
+        user(&api, name, claim);
+    }
+    claim(&api, "shared");
+    until("both are bound", || node_of(&api, "a") == "n1" && node_of(&api, "b") == "n1").await;
+    assert_eq!(state(&api, "shared"), "n1 for 2");
+    assert_eq!(told(&api, "c"), ": ", "not a word before its claim is there");
+    claim(&api, "own");
+    until("the third is told", || told(&api, "c").contains("2 cannot allocate all claims")).await;
+    api.remove(&CLAIMS, "d", "shared");
+    until("it gets the device", || node_of(&api, "c") == "n1").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_moves_when_its_node_goes_before_the_pod_is_bound() {
+    let (api, _stop) = start();
+    node_with(&api, "n1", json!({"name": "gpu"}));
+    api.fail_next("bind", "pods", Status::internal("not now"));
+    claim(&api, "c");
+    user(&api, "a", "c");
+    until("the binding has failed", || told(&api, "a").starts_with("SchedulerError")).await;
+    assert_eq!(state(&api, "c"), "n1 for 1");
+    api.remove(&NODES, "", "n1");
+    node_with(&api, "n2", json!({"name": "gpu"}));
+    until("it is bound elsewhere", || node_of(&api, "a") == "n2").await;
+    assert_eq!(state(&api, "c"), "n2 for 1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_bound_only_once_its_device_is_attached() {
+    let (api, _stop) = start();
+    node_with(
+        &api,
+        "n1",
+        json!({"name": "gpu", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Broken"]}),
+    );
+    let driver_says = |what: &str| {
+        let condition = json!({"type": what, "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+        let mut claim = api.read(&CLAIMS, "d", "c").unwrap();
+        claim["status"]["devices"] =
+            json!([{"driver": "x.io", "pool": "n1", "device": "gpu", "conditions": [condition]}]);
+        api.put(&CLAIMS, claim);
+    };
+    claim(&api, "c");
+    user(&api, "a", "c");
+    until("it is allocated", || state(&api, "c") == "n1 for 1").await;
+    assert_eq!(api.read(&PODS, "d", "a").unwrap()["status"]["nominatedNodeName"], "n1");
+    driver_says("Broken");
+    until("the pod is told", || told(&api, "a").ends_with("binding failed: device gpu is Broken")).await;
+    assert_eq!(state(&api, "c"), "nothing for 0");
+    tokio::time::sleep(std::time::Duration::from_secs(700)).await;
+    assert!(told(&api, "a").ends_with("device binding timeout") && node_of(&api, "a").is_empty());
+    driver_says("Attached");
+    until("it is bound", || node_of(&api, "a") == "n1").await;
+}
