@@ -185,7 +185,7 @@ pub(crate) fn stamp_new(document: &mut Document, now: Timestamp, generation: Gen
 
 /// For an update: the server's fields stay as they are, whatever the client sent.
 pub(crate) fn carry(new: &mut Document, old: &Document) {
-    let before = old.metadata().cloned().unwrap_or_default();
+    let before = old.metadata();
     let metadata = new.metadata_mut();
     for name in [
         "name",
@@ -198,7 +198,8 @@ pub(crate) fn carry(new: &mut Document, old: &Document) {
         "resourceVersion",
         "generation",
     ] {
-        match before.get(name) {
+        match before.and_then(|before| before.get(name)) {
+            Some(value) if metadata.get(name) == Some(value) => {}
             Some(value) => {
                 // Clients may drop generateName; setting or changing it is no use but no error either.
                 if name != "generateName" || metadata.contains_key(name) {

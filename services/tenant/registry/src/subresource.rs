@@ -210,7 +210,10 @@ impl Registry {
             lookup: self,
             reinvocation: Reinvocation::default(),
         };
+        // Managers of a Binding are stored nowhere; our own scheduler's would be a seventh of what it costs.
+        let is_own_binding = attributes.internal && subresource == "binding";
         if operation == Operation::Create
+            && !is_own_binding
             && let Some(message) = self.kinds.kind_message(gvk)
         {
             manage::asked(ctx, message.id, &gvk.api_version(), subresource, body, self.now());
