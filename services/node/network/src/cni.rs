@@ -14,7 +14,7 @@ use crate::Subnet;
 /// The one file of the configuration folder; the name sorts before what others might drop there.
 const FILE: &str = "10-roadstead.conflist";
 
-const PLUGINS: [&str; 4] = ["ptp", "host-local", "portmap", "loopback"];
+const PLUGINS: [&str; 5] = ["ptp", "host-local", "portmap", "bandwidth", "loopback"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum CniError {
@@ -108,7 +108,7 @@ fn render(config: &CniConfig) -> String {
             {
                 "type": "ptp",
                 "mtu": config.mtu,
-                // Ours is by nftables (`node`), once per node instead of once per pod.
+                // Ours is by nftables (`underlay`), once per node instead of once per pod.
                 "ipMasq": false,
                 "ipam": {
                     "type": "host-local",
@@ -118,6 +118,7 @@ fn render(config: &CniConfig) -> String {
                 },
             },
             { "type": "portmap", "snat": true, "capabilities": { "portMappings": true } },
+            { "type": "bandwidth", "capabilities": { "bandwidth": true } },
         ],
     });
     format!("{conf:#}\n")

@@ -47,11 +47,15 @@ pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Resu
         _ => CommandError::Start { program: program.to_owned(), cause },
     };
     let mut child = command.spawn().map_err(start)?;
-    if let (Some(mut stdin), Some(text)) = (child.stdin.take(), input) {
-        // A tool that stops reading has something to say on stderr; that is the better message.
-        let _ = stdin.write_all(text.as_bytes()).await;
-    }
-    let output = child.wait_with_output().await.map_err(start)?;
+    let stdin = child.stdin.take();
+    let feed = async {
+        if let (Some(mut stdin), Some(text)) = (stdin, input) {
+            // A tool that stops reading has something to say on stderr; that is the better message.
+            let _ = stdin.write_all(text.as_bytes()).await;
+        }
+    };
+    // At the same time: one that complains of every line would fill its pipe before it has read them all.
+    let output = tokio::join!(feed, child.wait_with_output()).1.map_err(start)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -73,9 +77,8 @@ pub fn search_path() -> String {
 
 fn package_of(program: &str) -> &'static str {
     match program {
-        "ip" => "iproute2",
+        "ip" | "bridge" => "iproute2",
         "nft" => "nftables",
-        "conntrack" => "conntrack",
         _ => "util-linux",
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! [`host`] is for a machine that carries several nodes (`roadstead up`): a bridge, and a network
 //! namespace per node with an address on it. [`launch`] starts a node's process inside. [`node`] is what
-//! that process does first, [`cni`] configures the plug-ins that connect pods, [`routes`] connects the
+//! that process does first, [`cni`] configures the plug-ins that connect pods, [`underlay`] connects the
 //! nodes' pod networks. Everything made here carries a [`RunId`] in its name, so two runs on one machine
 //! never touch each other's, and the next start can sweep what a killed one left.
 //!
@@ -17,12 +17,13 @@ mod command;
 pub mod host;
 pub mod launch;
 mod net;
+pub mod nft;
 pub mod node;
 pub mod requirements;
-pub mod routes;
+pub mod underlay;
 
 pub use command::{CommandError, run, search_path};
-pub use net::{ParseNetError, Subnet};
+pub use net::{Family, ParseNetError, Subnet};
 
 use std::fmt;
 use std::path::Path;

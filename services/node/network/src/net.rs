@@ -12,6 +12,42 @@ pub struct ParseNetError {
     given: String,
 }
 
+/// IPv4 or IPv6.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    pub const BOTH: [Family; 2] = [Family::V4, Family::V6];
+
+    pub fn of(address: IpAddr) -> Family {
+        if address.is_ipv4() { Family::V4 } else { Family::V6 }
+    }
+    /// 4 or 6.
+    pub fn version(self) -> u8 {
+        match self {
+            Family::V4 => 4,
+            Family::V6 => 6,
+        }
+    }
+    /// What nftables calls its header.
+    pub fn keyword(self) -> &'static str {
+        match self {
+            Family::V4 => "ip",
+            Family::V6 => "ip6",
+        }
+    }
+    /// What nftables calls its addresses.
+    pub fn address_type(self) -> &'static str {
+        match self {
+            Family::V4 => "ipv4_addr",
+            Family::V6 => "ipv6_addr",
+        }
+    }
+}
+
 /// An address range in CIDR form; host bits are zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -37,6 +73,20 @@ impl Subnet {
     }
     pub fn contains(&self, address: IpAddr) -> bool {
         address.is_ipv4() == self.base.is_ipv4() && masked(address, self.prefix) == self.base
+    }
+    pub fn family(&self) -> Family {
+        Family::of(self.base)
+    }
+    /// All of `other` lies within.
+    pub fn covers(&self, other: &Subnet) -> bool {
+        self.prefix <= other.prefix && self.contains(other.base)
+    }
+    /// Those of `ranges` that lie in no other, in order: nft refuses ranges that overlap in one set.
+    pub fn outermost(ranges: impl IntoIterator<Item = Subnet>) -> Vec<Subnet> {
+        let mut ranges = Vec::from_iter(ranges);
+        ranges.sort();
+        ranges.dedup_by(|next, kept| kept.covers(next));
+        ranges
     }
     pub fn overlaps(&self, other: &Subnet) -> bool {
         self.contains(other.base) || other.contains(self.base)
@@ -83,6 +133,11 @@ fn masked(address: IpAddr, prefix: u8) -> IpAddr {
     }
 }
 
+impl From<IpAddr> for Subnet {
+    fn from(base: IpAddr) -> Subnet {
+        Subnet { base, prefix: if base.is_ipv4() { 32 } else { 128 } }
+    }
+}
 impl FromStr for Subnet {
     type Err = ParseNetError;
     fn from_str(given: &str) -> Result<Subnet, ParseNetError> {

@@ -1,12 +1,22 @@
-//! What a node's process does to its own namespaces before anything else starts, and undoes at the end.
+//! What a node's process does to its own namespaces before anything else starts.
 
 use std::io;
-use std::net::IpAddr;
 use std::path::Path;
 
 use nix::mount::{MsFlags, mount};
 
-use crate::{CommandError, Subnet, run};
+use crate::{CommandError, nft};
+
+/// What Services, policies and the pod network need of the kernel: its option, and a command that fails without.
+const FEATURES: [(&str, &str); 7] = [
+    ("CONFIG_NF_TABLES_INET", "add table inet probe; add chain inet probe rules"),
+    ("CONFIG_NFT_CT or CONFIG_NF_CONNTRACK_MARK", "add rule inet probe rules ct mark 1"),
+    ("CONFIG_NFT_NAT", "add rule inet probe rules dnat ip to 192.0.2.1"),
+    ("CONFIG_NFT_MASQ", "add rule inet probe rules masquerade"),
+    ("CONFIG_NFT_NUMGEN", "add rule inet probe rules meta mark set numgen random mod 2"),
+    ("CONFIG_NFT_FIB_INET", "add rule inet probe rules fib daddr type local"),
+    ("CONFIG_NFT_REJECT_INET", "add rule inet probe rules reject"),
+];
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeNetworkError {
@@ -16,10 +26,8 @@ pub enum NodeNetworkError {
         #[source]
         cause: io::Error,
     },
-    #[error(
-        "this kernel lacks nftables NAT (CONFIG_NF_TABLES_INET, CONFIG_NFT_NAT, CONFIG_NFT_MASQ): {said}"
-    )]
-    NoNftables { said: String },
+    #[error("this kernel lacks {option}, which a node needs: {said}")]
+    MissingFeature { option: &'static str, said: String },
     #[error(transparent)]
     Command(#[from] CommandError),
 }
@@ -75,92 +83,29 @@ fn has_own_namespaces() -> bool {
 }
 
 /// Lets this namespace forward packets, and finds out now rather than at the first Service whether the
-/// kernel can translate addresses.
+/// kernel has what it takes.
 pub async fn prepare() -> Result<(), NodeNetworkError> {
     for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
         std::fs::write(format!("/proc/sys/{key}"), value).map_err(system(format!("setting {key}")))?;
     }
-    // A machine without IPv6 is a fine IPv4 node.
-    let _ = std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1");
-    let probe = "add table inet roadstead-probe\n\
-        add chain inet roadstead-probe nat { type nat hook postrouting priority srcnat; }\n\
-        add rule inet roadstead-probe nat ip saddr 192.0.2.1 masquerade\n\
-        delete table inet roadstead-probe\n";
-    match run("nft", &["-f", "-"], Some(probe)).await {
-        Err(CommandError::Failed { said, .. }) => Err(NodeNetworkError::NoNftables { said }),
-        other => other.map(drop).map_err(Into::into),
+    require(&FEATURES).await
+}
+
+/// One question if all is there; otherwise one more for each feature, up to the first that is missing.
+async fn require(features: &[(&'static str, &str)]) -> Result<(), NodeNetworkError> {
+    let commands: Vec<&str> = features.iter().map(|(_, command)| *command).collect();
+    if nft::check(&(commands.join("\n") + "\n")).await.is_ok() {
+        return Ok(());
     }
-}
-
-/// Which traffic of pods keeps its source address.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Masquerade {
-    /// This node's pods.
-    pub pod_cidrs: Vec<Subnet>,
-    /// Pods of the whole cluster: always reached with the true source.
-    pub cluster_cidrs: Vec<Subnet>,
-    /// Addresses that have a route back: the cluster's nodes.
-    pub nodes: Vec<IpAddr>,
-}
-
-/// What leaves for an address that cannot answer a pod takes the node's. Replaces the rules of before.
-pub async fn masquerade(wanted: &Masquerade) -> Result<(), CommandError> {
-    run("nft", &["-f", "-"], Some(&masquerade_rules(wanted))).await.map(drop)
-}
-
-/// Removes the rules and routes that [`masquerade`] and [`crate::routes`] made.
-pub async fn clean() -> Result<(), CommandError> {
-    let rules = "add table inet roadstead-pods\ndelete table inet roadstead-pods\n";
-    run("nft", &["-f", "-"], Some(rules)).await?;
-    let mut routes = crate::routes::Routes::load().await?;
-    routes.apply(&Default::default()).await;
-    Ok(())
-}
-
-fn masquerade_rules(wanted: &Masquerade) -> String {
-    let mut text = String::from(
-        "add table inet roadstead-pods\ndelete table inet roadstead-pods\ntable inet roadstead-pods {\n\
-         \tchain postrouting {\n\t\ttype nat hook postrouting priority srcnat; policy accept;\n",
-    );
-    for (family, is_ipv4) in [("ip", true), ("ip6", false)] {
-        let sources: Vec<String> =
-            wanted.pod_cidrs.iter().filter(|cidr| cidr.is_ipv4() == is_ipv4).map(Subnet::to_string).collect();
-        if sources.is_empty() {
-            continue;
+    for (at, (option, _)) in features.iter().enumerate() {
+        match nft::check(&(commands[..=at].join("\n") + "\n")).await {
+            Err(CommandError::Failed { said, .. }) => {
+                return Err(NodeNetworkError::MissingFeature { option, said });
+            }
+            other => other?,
         }
-        let cluster =
-            wanted.cluster_cidrs.iter().filter(|cidr| cidr.is_ipv4() == is_ipv4).map(Subnet::to_string);
-        let outside = wanted.nodes.iter().filter(|address| {
-            address.is_ipv4() == is_ipv4 && !wanted.cluster_cidrs.iter().any(|cidr| cidr.contains(**address))
-        });
-        let kept: std::collections::BTreeSet<String> =
-            cluster.chain(outside.map(IpAddr::to_string)).chain(sources.iter().cloned()).collect();
-        // A range inside another would be an overlap nft refuses; pod ranges lie in the cluster's.
-        let kept: Vec<String> = without_contained(kept);
-        text += &format!(
-            "\t\t{family} saddr {{ {} }} {family} daddr != {{ {} }} masquerade\n",
-            sources.join(", "),
-            kept.join(", ")
-        );
     }
-    text + "\t}\n}\n"
-}
-
-fn without_contained(ranges: std::collections::BTreeSet<String>) -> Vec<String> {
-    let parsed: Vec<Subnet> = ranges.iter().filter_map(|text| as_range(text)).collect();
-    let inside = |range: &Subnet| {
-        parsed
-            .iter()
-            .any(|other| other != range && other.contains(range.base()) && other.prefix() <= range.prefix())
-    };
-    parsed.iter().filter(|range| !inside(range)).map(Subnet::to_string).collect()
-}
-
-fn as_range(text: &str) -> Option<Subnet> {
-    text.parse().ok().or_else(|| {
-        let address: IpAddr = text.parse().ok()?;
-        Subnet::new(address, if address.is_ipv4() { 32 } else { 128 })
-    })
+    Ok(())
 }
 
 #[cfg(test)]
@@ -173,33 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_cannot_answer_a_pod_is_masqueraded() {
-        let nets = |given: &[&str]| given.iter().map(|net| net.parse().unwrap()).collect::<Vec<Subnet>>();
-        for (pods, cluster, nodes, rules) in [
-            (
-                &["10.244.1.0/24"][..],
-                &["10.244.0.0/16"][..],
-                &["172.31.240.10", "172.31.240.11"][..],
-                "ip saddr { 10.244.1.0/24 } ip daddr != { 10.244.0.0/16, 172.31.240.10/32, 172.31.240.11/32 } masquerade",
-            ),
-            (&["10.9.0.0/24"], &[], &[], "ip saddr { 10.9.0.0/24 } ip daddr != { 10.9.0.0/24 } masquerade"),
-            (
-                &["fd00:1::/64"],
-                &["10.244.0.0/16"],
-                &["172.31.240.10"],
-                "ip6 saddr { fd00:1::/64 } ip6 daddr != { fd00:1::/64 } masquerade",
-            ),
-            (&[], &["10.244.0.0/16"], &[], ""),
-        ] {
-            let wanted = Masquerade {
-                pod_cidrs: nets(pods),
-                cluster_cidrs: nets(cluster),
-                nodes: nodes.iter().map(|node| node.parse().unwrap()).collect(),
-            };
-            let text = masquerade_rules(&wanted);
-            let said: Vec<&str> =
-                text.lines().map(str::trim).filter(|line| line.contains(" saddr ")).collect();
-            assert_eq!(said.join("\n"), rules);
-        }
+    fn a_missing_feature_is_named_in_one_line() {
+        let Some(host) = dev_netlab::is_available().then(dev_netlab::Host::create) else { return };
+        let features = [FEATURES[0], ("CONFIG_ABSENT", "add rule inet probe rules jump absent"), FEATURES[1]];
+        let said = host.block_on(require(&features)).unwrap_err().to_string();
+        assert!(said.starts_with("this kernel lacks CONFIG_ABSENT") && !said.contains('\n'), "{said}");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use node_network::node::{self, Masquerade};
+use node_network::node;
 
 const INSIDE: &str = "ROADSTEAD_TEST_INSIDE";
 
@@ -42,14 +42,6 @@ async fn inside(cache: &std::path::Path) {
     std::fs::write("/var/lib/cni/in-the-cache", "").unwrap();
     assert!(std::fs::read_dir("/sys/fs/cgroup").unwrap().count() > 0, "cgroups must stay in sight");
     node::prepare().await.unwrap();
-    let wanted = Masquerade {
-        pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
-        cluster_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
-        nodes: vec!["172.31.240.10".parse().unwrap()],
-    };
-    node::masquerade(&wanted).await.unwrap();
-    node::masquerade(&Masquerade { nodes: Vec::new(), ..wanted }).await.unwrap();
-    node::clean().await.unwrap();
     let tables = node_network::run("nft", &["list", "tables"], None).await.unwrap();
     assert_eq!(tables, "");
 }

@@ -1,5 +1,7 @@
 //! On the machine itself; skipped, and said so, without root.
 
+mod pods;
+
 use std::time::Duration;
 
 use node_network::host::{DEFAULT_RANGE, HostNetwork};

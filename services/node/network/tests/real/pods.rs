@@ -1,0 +1,234 @@
+//! Two nodes with a pod each, connected by the real plug-ins, and a network between them that has faults.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use dev_netlab::{Host, PATIENCE, is_available, until};
+use node_network::cni::{self, CniConfig};
+use node_network::underlay::{Mode, Peer, Peers, Underlay};
+use serde_json::{Value, json};
+
+struct Node {
+    host: Host,
+    pod: Host,
+    own: Peer,
+    peers: Peers,
+    underlay: Underlay,
+    folder: tempfile::TempDir,
+}
+
+/// Nodes in the subnets `192.0.<n>.0/24`, and the switch and router between them.
+fn pair(subnets: [u8; 2], mode: Mode) -> Option<(Host, [Node; 2])> {
+    let network = is_available().then(Host::create)?;
+    network.sh("ip link add lan address 02:00:00:00:00:01 up type bridge; ip addr add 192.0.2.254/24 dev lan; ip addr add 192.0.3.254/24 dev lan");
+    network.serve("outside", 80);
+    let peer = |number: usize| Peer {
+        pod_cidrs: [format!("10.244.{number}.0/24"), format!("fd00:{number}::/64")]
+            .map(|cidr| cidr.parse().unwrap())
+            .into(),
+        addresses: vec![[192, 0, subnets[number - 1], number as u8].into()],
+        ready: true,
+    };
+    let nodes = [(1, "one"), (2, "two")].map(|(number, name)| {
+        let (host, pod, own) = (Host::create(), Host::create(), peer(number));
+        network.sh(&format!("ip link add n{number} master lan up type veth peer name eth0 netns {}", host.path()));
+        let (address, subnet) = (own.addresses[0], subnets[number - 1]);
+        host.sh(&format!("ip link set eth0 mtu 1400 up; ip addr add {address}/24 dev eth0; ip route add default via 192.0.{subnet}.254"));
+        host.serve("node", 80);
+        pod.serve(name, 80);
+        let (underlay, peers) = (underlay(&host, &own, mode), [("other".to_owned(), peer(3 - number))].into());
+        let mut node = Node { host, pod, own, peers, underlay, folder: tempfile::tempdir().unwrap() };
+        node.apply();
+        node
+    });
+    Some((network, nodes))
+}
+
+fn underlay(host: &Host, own: &Peer, mode: Mode) -> Underlay {
+    host.block_on(Underlay::new(own.addresses[0], mode, "10.244.0.0/16".parse().unwrap())).unwrap()
+}
+
+impl Node {
+    fn apply(&mut self) {
+        self.host.block_on(self.underlay.apply(&self.own.pod_cidrs, &self.peers)).unwrap();
+    }
+
+    /// Whether the other node answered.
+    fn probe(&mut self, patience: Duration) -> bool {
+        if self.host.block_on(self.underlay.probe(&self.own.pod_cidrs, &self.peers, patience)).unwrap() {
+            self.apply();
+        }
+        !self.underlay.is_in_doubt()
+    }
+
+    /// Runs the plug-ins of our configuration for the pod, as a runtime does.
+    fn cni(&self, command: &str, runtime: &Value) {
+        let folder = self.folder.path();
+        let (pod_cidrs, mtu) = (self.own.pod_cidrs.clone(), self.underlay.pod_mtu());
+        cni::write(&CniConfig {
+            conf_dir: folder.into(),
+            bin_dir: "/usr/lib/cni".into(),
+            state_dir: folder.into(),
+            pod_cidrs,
+            mtu,
+        })
+        .unwrap();
+        let list: Value =
+            serde_json::from_slice(&std::fs::read(folder.join("10-roadstead.conflist")).unwrap()).unwrap();
+        let mut result = Value::Null;
+        for mut plugin in list["plugins"].as_array().unwrap().clone() {
+            (plugin["name"], plugin["cniVersion"], plugin["prevResult"]) =
+                (list["name"].clone(), list["cniVersion"].clone(), result);
+            for (capability, _) in plugin["capabilities"].as_object().cloned().unwrap_or_default() {
+                plugin["runtimeConfig"][&capability] = runtime[&capability].clone();
+            }
+            let (netns, program) = (self.pod.path(), &plugin["type"]);
+            let printed = self.host.sh(&format!(
+                "export CNI_COMMAND={command} CNI_CONTAINERID=pod CNI_NETNS={netns} CNI_IFNAME=eth0 CNI_PATH=/usr/lib/cni
+                echo '{plugin}' | $CNI_PATH/{program}"
+            ));
+            result = serde_json::from_str(&printed).unwrap_or_default();
+        }
+    }
+
+    #[track_caller]
+    fn has_no_trace_of(&self, traces: &[&str]) {
+        let all = self.host.sh(
+            "ip addr; ip route show table all; ip neigh show nud permanent; bridge fdb; nft list ruleset",
+        );
+        for trace in traces {
+            assert!(!all.contains(trace), "{trace} is left in {all}");
+        }
+    }
+}
+
+/// How long `bytes` take over one connection.
+fn transfer(from: &Host, to: &Host, address: &str, bytes: usize) -> Duration {
+    let listener = to.enter(|| TcpListener::bind((address, 0))).unwrap();
+    let mut sender = from.enter(|| TcpStream::connect_timeout(&listener.local_addr()?, PATIENCE)).unwrap();
+    let started = Instant::now();
+    std::thread::spawn(move || sender.write_all(&vec![0; bytes]));
+    let (mut receiver, _) = listener.accept().unwrap();
+    receiver.set_read_timeout(Some(PATIENCE)).unwrap();
+    receiver.read_exact(&mut vec![0; bytes]).unwrap();
+    started.elapsed()
+}
+
+#[test]
+fn pods_of_both_families_cross_a_router_and_nothing_stays_behind() {
+    let Some((_network, [mut one, two])) = pair([2, 3], Mode::Auto) else { return };
+    one.cni("ADD", &Value::Null);
+    two.cni("ADD", &Value::Null);
+    assert!(one.pod.sh("ip link show eth0").contains("mtu 1350"));
+    for (from, to, answer) in [
+        (&one.pod, "10.244.2.2:80", "two 10.244.1.2"),
+        (&one.pod, "[fd00:2::2]:80", "two fd00:1::2"),
+        (&two.pod, "udp 10.244.1.2:80", "one 10.244.2.2"),
+        (&one.host, "10.244.2.2:80", "two 10.244.1.0"),
+        (&one.pod, "192.0.3.2:80", "node 192.0.2.1"),
+        (&one.pod, "192.0.2.254:80", "outside 192.0.2.1"),
+    ] {
+        from.expect_soon(to, answer);
+    }
+    transfer(&one.pod, &two.pod, "10.244.2.2", 1 << 20);
+
+    one.host.sh("ip link delete roadstead-vx; nft flush ruleset");
+    one.apply();
+    assert!(one.probe(PATIENCE));
+    one.pod.expect("192.0.2.254:80", "outside");
+
+    one.peers.clear();
+    one.apply();
+    one.has_no_trace_of(&["10.244.2.", "fd00:2:", "192.0.3.2"]);
+    two.cni("DEL", &Value::Null);
+    two.host.block_on(Underlay::remove()).unwrap();
+    two.has_no_trace_of(&["10.244.", "fd00:", "roadstead", "veth"]);
+}
+
+#[test]
+fn only_nodes_reach_the_vxlan_port() {
+    let Some((network, [one, two])) = pair([2, 2], Mode::Vxlan) else { return };
+    let pod = one.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
+    // In the device's place, to see what gets there.
+    two.host.sh("ip link delete roadstead-vx");
+    let port = two.host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
+    port.set_read_timeout(Some(PATIENCE)).unwrap();
+    for (from, mark) in [(&network, 1), (&pod, 2), (&one.host, 3)] {
+        from.expect("192.0.2.2:80", "node");
+        from.enter(|| {
+            UdpSocket::bind("0.0.0.0:0")?.send_to(&[8, 0, 0, 0, 0, 0, 82, 0, mark], "192.0.2.2:4789")
+        })
+        .unwrap();
+    }
+    let mut first = [0; 9];
+    port.recv(&mut first).unwrap();
+    assert_eq!(first[8], 3);
+}
+
+#[test]
+fn a_network_that_drops_pods_packets_is_crossed_by_vxlan_or_reported() {
+    let Some((_network, [mut one, mut two])) = pair([2, 2], Mode::Auto) else { return };
+    let way = |node: &Node| node.host.sh("ip route show 10.244.2.0/24");
+    let brief = Duration::from_millis(20);
+    assert!(one.probe(PATIENCE) && way(&one).contains("via 192.0.2.2"));
+    for node in [&one, &two] {
+        node.host.sh(
+            "nft 'add table ip cloud; add chain ip cloud check { type filter hook prerouting priority raw; }
+            add rule ip cloud check iif eth0 ip saddr 10.244.0.0/16 drop'",
+        );
+    }
+    until("a way is found", || one.probe(brief) & two.probe(brief));
+    assert!(way(&one).contains("roadstead-vx"));
+    one.underlay = underlay(&one.host, &one.own, Mode::Auto);
+    one.apply();
+    assert!(one.probe(PATIENCE), "a restart keeps the way");
+
+    two.host.sh("nft add rule ip cloud check udp dport 4789 drop");
+    until("the pair is reported", || !one.probe(brief) && one.underlay.unreachable() == ["other"]);
+    two.host.sh("nft delete table ip cloud");
+    until("the report ends", || one.probe(brief) && one.underlay.unreachable().is_empty());
+}
+
+#[test]
+fn host_ports_and_bandwidth_come_and_go_with_their_pod() {
+    let Some((network, [mut one, two])) = pair([2, 2], Mode::Routes) else { return };
+    one.own.pod_cidrs.truncate(1);
+    one.host.sh("ip addr add 192.0.2.11/24 dev eth0");
+    let runtime = json!({
+        "portMappings": [
+            {"hostPort": 8000, "containerPort": 80, "protocol": "tcp", "hostIP": "192.0.2.11"},
+            {"hostPort": 8001, "containerPort": 80, "protocol": "udp"},
+        ],
+        "bandwidth": {"ingressRate": 8_000_000, "ingressBurst": 400_000, "egressRate": 8_000_000, "egressBurst": 400_000},
+    });
+    one.cni("ADD", &runtime);
+    assert!(one.pod.sh("ip link show eth0").contains("mtu 1400"));
+    for (to, answer) in [
+        ("192.0.2.11:8000", "one 192.0.2.254"),
+        ("192.0.2.1:8000", "refused"),
+        ("udp 192.0.2.1:8001", "one 192.0.2.254"),
+        ("192.0.2.1:8001", "refused"),
+    ] {
+        network.expect(to, answer);
+    }
+    one.pod.expect("192.0.2.2:80", "node 10.244.1.2");
+    // A megabyte a second. A slow machine cannot fail this.
+    for (from, to, address) in [(&one.pod, &two.host, "192.0.2.2"), (&two.host, &one.pod, "10.244.1.2")] {
+        assert!(transfer(from, to, address, 400_000) > Duration::from_millis(250));
+    }
+    one.cni("DEL", &runtime);
+    one.host.block_on(Underlay::remove()).unwrap();
+    one.has_no_trace_of(&["10.244.", "fd00:", "CNI-DN", "bwp", "veth"]);
+}
+
+#[test]
+fn a_node_without_vxlan_says_so_or_does_without() {
+    let Some(host) = is_available().then(Host::create) else { return };
+    let _taken = host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
+    let new =
+        |mode| host.block_on(Underlay::new([127, 0, 0, 1].into(), mode, "10.244.0.0/16".parse().unwrap()));
+    let said = new(Mode::Vxlan).unwrap_err().to_string();
+    assert!(said.contains("CONFIG_VXLAN, or UDP port 4789 is taken") && !said.contains('\n'), "{said}");
+    assert_eq!(new(Mode::Auto).unwrap().pod_mtu(), 65535);
+}
