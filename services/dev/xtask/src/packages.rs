@@ -15,8 +15,6 @@ const NODE: &[Need] = &[
     ("/usr/sbin/runc", "runc"),
     ("/usr/lib/cni/bridge", "containernetworking-plugins"),
     ("/usr/sbin/nft", "nftables"),
-    // Datagram flows to an endpoint that is gone are forgotten with it.
-    ("/usr/sbin/conntrack", "conntrack"),
     // The demo image is made of it; plain `busybox` has the same file, linked dynamically.
     ("/usr/share/doc/busybox-static", "busybox-static"),
     ("/sbin/ip", "iproute2"),

@@ -13,10 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use node_network::Subnet;
+use node_network::{Family, Subnet};
 use sha2::{Digest, Sha256};
 
-use crate::model::{Protocol, ServiceKey, ServiceModel, ServicePort, SliceModel};
+use crate::model::{EndpointModel, Protocol, ServiceKey, ServiceModel, ServicePort, SliceModel};
 
 /// The packet mark that asks for masquerading; the bit stock kube-proxy uses, for firewalls that know it.
 pub const MASQUERADE_MARK: &str = "0x4000";
@@ -26,6 +26,12 @@ pub const MASQUERADE_MARK: &str = "0x4000";
 pub struct NodeFacts {
     /// Sources that are pods: the only ones whose address a remote pod can answer directly.
     pub pod_cidrs: Vec<Subnet>,
+    /// Where cluster addresses come from: what goes there and is no Service's does not leave the node.
+    pub service_cidrs: Vec<Subnet>,
+    /// The node's `topology.kubernetes.io/zone`.
+    pub zone: Option<String>,
+    /// Where balancers ask whether this node takes traffic at all; kube-proxy's is 10256.
+    pub healthz_port: Option<u16>,
 }
 
 /// A Service address this node answers itself, whatever its endpoints are.
@@ -52,29 +58,54 @@ pub enum Map {
     PortEndpoints,
     /// Endpoints that may be their own clients.
     Hairpin,
+    /// Where the node listens for its own Services: closed to whoever does not come through the Service.
+    Listeners,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Family {
-    V4,
-    V6,
+/// One part of a key or a value.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Field {
+    Address,
+    Protocol,
+    Port,
+    Mark,
 }
 
-impl Family {
-    pub fn of(address: IpAddr) -> Family {
-        if address.is_ipv4() { Family::V4 } else { Family::V6 }
+/// What a map holds under a key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Value {
+    Nothing,
+    Verdict,
+    Fields(&'static [Field]),
+}
+
+impl Map {
+    pub(crate) fn name(self, family: Family) -> String {
+        let name = match self {
+            Map::ServiceIps => "service-ips",
+            Map::ServiceNodePorts => "service-nodeports",
+            Map::RefusedIps => "refused-ips",
+            Map::RefusedNodePorts => "refused-nodeports",
+            Map::ClusterIps => "cluster-ips",
+            Map::Endpoints => "endpoints",
+            Map::PortEndpoints => "port-endpoints",
+            Map::Hairpin => "hairpin",
+            Map::Listeners => "listeners",
+        };
+        format!("{name}-{}", family.version())
     }
-    /// `ip` or `ip6`.
-    pub fn keyword(self) -> &'static str {
+
+    /// Key and value.
+    pub(crate) fn layout(self) -> (&'static [Field], Value) {
+        use Field::{Address, Mark, Port, Protocol};
         match self {
-            Family::V4 => "ip",
-            Family::V6 => "ip6",
-        }
-    }
-    fn address_type(self) -> &'static str {
-        match self {
-            Family::V4 => "ipv4_addr",
-            Family::V6 => "ipv6_addr",
+            Map::ServiceIps | Map::RefusedIps => (&[Address, Protocol, Port], Value::Verdict),
+            Map::ServiceNodePorts | Map::RefusedNodePorts => (&[Protocol, Port], Value::Verdict),
+            Map::ClusterIps => (&[Address], Value::Nothing),
+            Map::Endpoints => (&[Address, Protocol, Port, Mark], Value::Fields(&[Address, Port])),
+            Map::PortEndpoints => (&[Protocol, Port, Mark], Value::Fields(&[Address, Port])),
+            Map::Hairpin => (&[Address, Address], Value::Nothing),
+            Map::Listeners => (&[Address, Protocol, Port], Value::Nothing),
         }
     }
 }
@@ -91,8 +122,11 @@ pub struct Pieces {
     /// Values by element; empty for sets.
     pub elements: BTreeMap<(Map, Family, String), String>,
     /// Where connection tracking may keep sending datagrams after an endpoint went.
-    pub datagrams: BTreeMap<DatagramTarget, BTreeSet<IpAddr>>,
+    pub datagrams: Datagrams,
 }
+
+/// UDP destinations, and the endpoints that may go on answering their flows.
+pub type Datagrams = BTreeMap<DatagramTarget, BTreeSet<SocketAddr>>;
 
 /// A UDP destination: a Service address, or any address of the node for a node port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,7 +161,7 @@ pub fn compile(key: &ServiceKey, service: &ServiceModel, slices: &[&SliceModel],
                 load_balancer_ips: of_family(&service.load_balancer_ips),
                 cluster_ips: cluster_ips.clone(),
             };
-            frame.compile(&Endpoints::choose(slices, port, family), &mut pieces);
+            frame.compile(&Endpoints::choose(slices, port, family, node.zone.as_ref()), &mut pieces);
         }
     }
     pieces
@@ -144,6 +178,12 @@ pub fn compile_local(local: &LocalService) -> Pieces {
     let mut pieces = Pieces::default();
     pieces.elements.insert((Map::ServiceIps, family, key), format!("goto {chain}"));
     pieces.chains.insert(chain, vec![rule]);
+    let listener = format!("{} . {proto} . {}", local.to.ip(), local.to.port());
+    pieces.elements.insert((Map::Listeners, family, listener), String::new());
+    if local.protocol == Protocol::Udp {
+        let target = DatagramTarget { family, address: Some(local.address), port: local.port };
+        pieces.datagrams.insert(target, [local.to].into());
+    }
     pieces
 }
 
@@ -152,34 +192,51 @@ pub fn compile_local(local: &LocalService) -> Pieces {
 struct Endpoints {
     cluster: BTreeSet<SocketAddr>,
     local: BTreeSet<SocketAddr>,
+    /// All that serve, chosen or not: flows that they have are left to them.
+    serving: BTreeSet<SocketAddr>,
+    /// Those of them that may be on this node, and so their own clients.
+    near: BTreeSet<SocketAddr>,
 }
 
 impl Endpoints {
-    /// Ready ones; only where none is ready, those that still serve while they end.
-    fn choose(slices: &[&SliceModel], port: &ServicePort, family: Family) -> Endpoints {
-        let mut ready = Endpoints::default();
-        let mut ending = Endpoints::default();
+    /// Ready ones, narrowed by their hints (KEP-4444, KEP-3015); only where none is ready, those that still
+    /// serve while they end (KEP-1669).
+    fn choose(
+        slices: &[&SliceModel],
+        port: &ServicePort,
+        family: Family,
+        zone: Option<&String>,
+    ) -> Endpoints {
+        let mut all = Vec::new();
         for slice in slices {
-            let matches =
-                |one: &&crate::model::SlicePort| one.name == port.name && one.protocol == port.protocol;
-            for target in slice.ports.iter().filter(matches) {
-                for endpoint in slice.endpoints.iter().filter(|one| Family::of(one.address) == family) {
-                    let to = match (endpoint.ready, endpoint.serving && endpoint.terminating) {
-                        (true, _) => &mut ready,
-                        (false, true) => &mut ending,
-                        (false, false) => continue,
-                    };
-                    let address = SocketAddr::new(endpoint.address, target.port);
-                    to.cluster.insert(address);
-                    if endpoint.local {
-                        to.local.insert(address);
-                    }
-                }
+            for target in
+                slice.ports.iter().filter(|one| one.name == port.name && one.protocol == port.protocol)
+            {
+                let serving =
+                    slice.endpoints.iter().filter(|one| one.ready || (one.serving && one.terminating));
+                let serving = serving.filter(|one| Family::of(one.address) == family);
+                all.extend(serving.map(|one| (SocketAddr::new(one.address, target.port), one)));
             }
         }
+        type Test<'a> = &'a dyn Fn(&EndpointModel) -> bool;
+        // Those that pass the first test that any passes.
+        let best = |tests: &[Test<'_>]| -> BTreeSet<SocketAddr> {
+            let test = tests.iter().find(|test| all.iter().any(|(_, one)| test(one)));
+            all.iter().filter(|(_, one)| test.is_some_and(|test| test(one))).map(|(to, _)| *to).collect()
+        };
+        // Hints that only some endpoints have are on their way in or out.
+        let by_node = all.iter().all(|(_, one)| !one.ready || one.for_this_node.is_some());
+        let zone = zone.filter(|_| all.iter().all(|(_, one)| !one.ready || !one.for_zones.is_empty()));
         Endpoints {
-            cluster: if ready.cluster.is_empty() { ending.cluster } else { ready.cluster },
-            local: if ready.local.is_empty() { ending.local } else { ready.local },
+            cluster: best(&[
+                &|one| one.ready && by_node && one.for_this_node == Some(true),
+                &|one| one.ready && zone.is_some_and(|zone| one.for_zones.contains(zone)),
+                &|one| one.ready,
+                &|_| true,
+            ]),
+            local: best(&[&|one| one.ready && one.local == Some(true), &|one| one.local == Some(true)]),
+            serving: best(&[&|_| true]),
+            near: best(&[&|one| one.local != Some(false)]),
         }
     }
 }
@@ -210,7 +267,7 @@ impl Frame<'_> {
             self.refuse(pieces);
             return self.watch_datagrams(&BTreeSet::new(), pieces);
         }
-        for endpoint in &endpoints.cluster {
+        for endpoint in &endpoints.near {
             let pair = format!("{0} . {0}", endpoint.ip());
             pieces.elements.insert((Map::Hairpin, self.family, pair), String::new());
         }
@@ -251,7 +308,7 @@ impl Frame<'_> {
                 self.enter_port(&chain, everybody, pieces);
             }
         }
-        self.watch_datagrams(&endpoints.cluster, pieces);
+        self.watch_datagrams(&endpoints.serving, pieces);
     }
 
     fn refuse(&self, pieces: &mut Pieces) {
@@ -292,10 +349,7 @@ impl Frame<'_> {
     /// The chain that draws one of `count` endpoints.
     fn shared_chain(&self, entry: Entry, count: usize, pieces: &mut Pieces) -> String {
         let (proto, keyword) = (self.port.protocol.as_str(), self.family.keyword());
-        let family = match self.family {
-            Family::V4 => "4",
-            Family::V6 => "6",
-        };
+        let family = self.family.version();
         let by_address =
             format!("{keyword} daddr . meta l4proto . th dport . ct mark map @endpoints-{family}");
         let (name, marks, map) = match entry {
@@ -311,7 +365,10 @@ impl Frame<'_> {
         // back a map whose key is a drawn number itself, and refuses every later change.
         let translate =
             format!("meta l4proto {proto} ct mark set numgen random mod {count} dnat {keyword} to {map}");
-        pieces.shared.insert(chain.clone(), marks.into_iter().chain([translate]).collect());
+        // A packet that a change overtakes between the two maps may find nothing. Dropped, it is sent again.
+        pieces
+            .shared
+            .insert(chain.clone(), marks.into_iter().chain([translate, "drop".to_owned()]).collect());
         chain
     }
 
@@ -367,13 +424,12 @@ impl Frame<'_> {
 
     /// The chain that keeps strangers from the balancer's addresses, if somebody is a stranger.
     fn balancer_entry(&self, chain: &str, pieces: &mut Pieces) -> String {
-        let ranges: Vec<Subnet> = self.service.source_ranges.clone();
-        if ranges.is_empty() || self.load_balancer_ips.is_empty() {
+        let Some(ranges) = self.service.source_ranges.as_ref().filter(|_| !self.load_balancer_ips.is_empty())
+        else {
             return chain.to_owned();
-        }
+        };
         let own = ranges.iter().filter(|range| range.is_ipv4() == (self.family == Family::V4));
-        let own: Vec<String> =
-            without_contained(own.copied().collect()).iter().map(Subnet::to_string).collect();
+        let own: Vec<String> = Subnet::outermost(own.copied()).iter().map(Subnet::to_string).collect();
         let keep_out = if own.is_empty() {
             "drop".to_owned() // ranges of the other family only: nobody of this one may
         } else {
@@ -389,7 +445,7 @@ impl Frame<'_> {
         let (proto, keyword) = (self.port.protocol.as_str(), self.family.keyword());
         let translate = |to: &SocketAddr| format!("meta l4proto {proto} dnat {keyword} to {to}");
         let rules = match (self.service.affinity_seconds, endpoints.len()) {
-            (_, 1) => endpoints.iter().map(translate).collect(),
+            (None, 1) => endpoints.iter().map(translate).collect(),
             (None, count) => {
                 let choices: Vec<String> = endpoints
                     .iter()
@@ -411,7 +467,7 @@ impl Frame<'_> {
                     let own = format!("{}-{}-{seconds}", self.id, hex::encode(&digest[..4]));
                     let (set, endpoint_chain) = (format!("aff-{own}"), format!("ep-{own}"));
                     let declaration = format!(
-                        "type {}; flags dynamic,timeout; timeout {seconds}s; size 65535;",
+                        "type {}; flags dynamic,timeout; timeout {seconds}s;",
                         self.family.address_type()
                     );
                     let remember = format!("update @{set} {{ {keyword} saddr }}");
@@ -431,11 +487,10 @@ impl Frame<'_> {
         if self.port.protocol != Protocol::Udp {
             return;
         }
-        let addresses: BTreeSet<IpAddr> = endpoints.iter().map(SocketAddr::ip).collect();
         let ips = self.all_ips().map(|ip| (Some(ip), self.port.port));
         for (address, port) in ips.chain(self.port.node_port.map(|port| (None, port))) {
             let target = DatagramTarget { family: self.family, address, port };
-            pieces.datagrams.insert(target, addresses.clone());
+            pieces.datagrams.insert(target, endpoints.clone());
         }
     }
 
@@ -458,17 +513,6 @@ impl Frame<'_> {
 
 fn mark() -> String {
     format!("meta mark set meta mark or {MASQUERADE_MARK}")
-}
-
-/// nft refuses overlapping ranges in one set.
-fn without_contained(ranges: Vec<Subnet>) -> Vec<Subnet> {
-    let unique: BTreeSet<Subnet> = ranges.into_iter().collect();
-    let inside = |one: &Subnet| {
-        unique
-            .iter()
-            .any(|other| other != one && other.prefix() <= one.prefix() && other.contains(one.base()))
-    };
-    unique.iter().copied().filter(|one| !inside(one)).collect()
 }
 
 /// Names a Service port in chains: a hash that decides, and the name for whoever reads the table.

@@ -65,8 +65,8 @@ pub struct ServiceModel {
     /// externalIPs and the balancer's addresses that are delivered to nodes as they are.
     pub external_ips: Vec<IpAddr>,
     pub load_balancer_ips: Vec<IpAddr>,
-    /// Who may reach the balancer's addresses; empty is everybody.
-    pub source_ranges: Vec<Subnet>,
+    /// Who may reach the balancer's addresses; `None` is everybody.
+    pub source_ranges: Option<Vec<Subnet>>,
     pub ports: Vec<ServicePort>,
     /// internalTrafficPolicy: Local
     pub internal_local: bool,
@@ -126,10 +126,9 @@ impl ServiceModel {
             load_balancer_ips: load_balancer_ips.collect(),
             source_ranges: spec
                 .load_balancer_source_ranges
-                .iter()
-                .flatten()
-                .filter_map(|range| range.trim().parse().ok())
-                .collect(),
+                .as_ref()
+                .filter(|ranges| !ranges.is_empty())
+                .map(|ranges| ranges.iter().filter_map(|range| range.trim().parse().ok()).collect()),
             ports: ports.collect(),
             internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
             external_local: spec.external_traffic_policy.as_deref() == Some("Local"),
@@ -159,7 +158,12 @@ pub struct SlicePort {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointModel {
     pub address: IpAddr,
-    pub local: bool,
+    /// Whether it is on this node; `None` if the slice names no node.
+    pub local: Option<bool>,
+    /// Whether `hints.forNodes` names this node; `None` without such hints.
+    pub for_this_node: Option<bool>,
+    /// `hints.forZones`
+    pub for_zones: Vec<String>,
     pub ready: bool,
     pub serving: bool,
     pub terminating: bool,
@@ -186,8 +190,18 @@ impl SliceModel {
             let Some(address) = endpoint.addresses.first().and_then(|address| address.parse().ok()) else {
                 continue; // FQDN slices have no addresses
             };
-            let local = endpoint.node_name.as_deref() == Some(node);
-            endpoints.push(EndpointModel { address, local, ready, serving, terminating });
+            let hints = endpoint.hints.as_ref();
+            let nodes = hints.and_then(|hints| hints.for_nodes.as_ref()).filter(|nodes| !nodes.is_empty());
+            let zones = hints.and_then(|hints| hints.for_zones.as_ref()).into_iter().flatten();
+            endpoints.push(EndpointModel {
+                address,
+                local: endpoint.node_name.as_ref().map(|name| name == node),
+                for_this_node: nodes.map(|nodes| nodes.iter().any(|one| one.name == node)),
+                for_zones: zones.map(|zone| zone.name.clone()).collect(),
+                ready,
+                serving,
+                terminating,
+            });
         }
         Some((key, SliceModel { ports: ports.collect(), endpoints }))
     }

@@ -6,20 +6,19 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use node_network::{CommandError, run};
+use node_network::{CommandError, nft};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use tracing::warn;
 
-use crate::compile::{LocalService, NodeFacts, Pieces, compile, compile_local};
-use crate::health::Answering;
+use crate::compile::{Datagrams, LocalService, NodeFacts, Pieces, compile, compile_local};
+use crate::health::{Answering, Health};
+use crate::kernel::{Netlink, elements, flows};
 use crate::model::{ServiceKey, ServiceModel, SliceModel};
-use crate::rules::{Rules, StaleFlow};
+use crate::rules::{Change, Rules};
 
-/// Changes that arrive within this time become one transaction: a rollout changes many slices at once,
-/// and starting nft costs a few milliseconds.
-const COALESCE: Duration = Duration::from_millis(3);
+/// Between two looks at tracked flows, each of which reads all of them.
+const FLOWS_PAUSE: Duration = Duration::from_millis(200);
 
 /// How often the table is looked for: another program may have flushed it.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
@@ -37,15 +36,24 @@ pub struct Proxy {
 struct Shared {
     table: String,
     node_name: String,
-    facts: NodeFacts,
     own: Vec<LocalService>,
     model: Mutex<Model>,
     wake: Notify,
-    applied: watch::Sender<u64>,
+    /// The model's generation that the kernel holds.
+    applied: watch::Sender<Option<u64>>,
+    /// UDP destinations whose flows are yet to be looked at.
+    datagrams: Mutex<Datagrams>,
+    wake_flows: Notify,
 }
 
 #[derive(Default)]
 struct Model {
+    facts: NodeFacts,
+    draining: bool,
+    /// Counts changes.
+    generation: u64,
+    /// Services with a healthCheckNodePort: that, and their ready endpoints on this node.
+    checked: HashMap<ServiceKey, (u16, usize)>,
     services: HashMap<ServiceKey, ServiceModel>,
     /// By Service, then by the slice's name.
     slices: HashMap<ServiceKey, BTreeMap<String, SliceModel>>,
@@ -61,11 +69,12 @@ impl Proxy {
             shared: Arc::new(Shared {
                 table: table.to_owned(),
                 node_name: node_name.to_owned(),
-                facts,
                 own,
-                model: Mutex::default(),
+                model: Mutex::new(Model { facts, ..Model::default() }),
                 wake: Notify::new(),
-                applied: watch::Sender::new(0),
+                applied: watch::Sender::new(None),
+                datagrams: Mutex::default(),
+                wake_flows: Notify::new(),
             }),
         }
     }
@@ -113,8 +122,7 @@ impl Proxy {
             model.dirty.insert(key);
         }
         model.services_complete = true;
-        drop(model);
-        self.shared.wake.notify_one();
+        self.changed(model);
     }
 
     /// An EndpointSlice as it is now.
@@ -155,170 +163,173 @@ impl Proxy {
         }
         model.slices.retain(|_, slices| !slices.is_empty());
         model.slices_complete = true;
-        drop(guard);
-        self.shared.wake.notify_one();
+        self.changed(guard);
     }
 
-    /// Counts the transactions the kernel took; the first one holds everything known at the start.
-    pub fn applied(&self) -> watch::Receiver<u64> {
-        self.shared.applied.subscribe()
+    /// This node's zone, and whether it is about to be removed, which balancers should hear (KEP-3836).
+    pub fn node(&self, zone: Option<&str>, draining: bool) {
+        let mut guard = self.shared.model.lock();
+        let model = &mut *guard;
+        if model.facts.zone.as_deref() != zone {
+            model.facts.zone = zone.map(str::to_owned);
+            model.dirty.extend(model.services.keys().cloned());
+        }
+        model.draining = draining;
+        self.changed(guard);
     }
 
-    /// Keeps the table until `stop`, then removes it.
+    /// Waits until the kernel holds all that was told so far.
+    pub async fn synced(&self) {
+        let wanted = Some(self.shared.model.lock().generation);
+        // The sender is ours, and so outlives the wait.
+        let _ = self.shared.applied.subscribe().wait_for(|applied| *applied >= wanted).await;
+    }
+
+    /// Keeps the table for ever. It stays in force when this is dropped, for the pods that run on.
     ///
     /// The node's own Services are there at once; all others when Services and slices are complete, so
     /// that a restart never refuses what it only has not heard of yet.
-    pub async fn run(&self, stop: CancellationToken) {
-        let mut rules = Rules::new(&self.shared.table);
+    pub async fn run(&self) {
+        tokio::join!(self.keep_table(), self.keep_flows());
+    }
+
+    /// Removes a proxy's table, there or not.
+    pub async fn remove(table: &str) -> Result<(), CommandError> {
+        nft::remove(table).await
+    }
+
+    /// Nothing waits to gather changes: those that arrive during one transaction are the next.
+    async fn keep_table(&self) {
+        let table = &self.shared.table;
+        let mut rules = Rules::new(table, self.shared.model.lock().facts.service_cidrs.clone());
         let own = self.shared.own.iter().enumerate();
         // An empty namespace sorts first: nobody's claim comes before the node's own.
         rules.change(
             own.map(|(at, own)| (ServiceKey::new("", format!("{at}")), Some(compile_local(own)))).collect(),
         );
         // The table of an earlier run stays in force until ours is complete.
-        let mut in_kernel = !self.is_in_kernel().await && self.apply(&rules.everything()).await;
-        let mut stale = Vec::new();
-        let mut check = tokio::time::interval(CHECK_EVERY);
-        let mut answering = Answering::default();
+        let mut in_kernel = !nft::has_chain(table, "services").await && self.rebuild(&rules).await;
+        let mut check = tokio::time::interval_at(tokio::time::Instant::now() + CHECK_EVERY, CHECK_EVERY);
+        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut answering, mut netlink) = (Answering::default(), None);
         loop {
             tokio::select! {
-                () = stop.cancelled() => break,
-                () = self.shared.wake.notified() => tokio::time::sleep(COALESCE).await,
+                () = self.shared.wake.notified() => {}
                 _ = check.tick() => {
-                    if in_kernel && !self.is_in_kernel().await {
-                        warn!(table = %self.shared.table, "somebody removed the rules of Services; building them anew");
+                    if in_kernel && !nft::has_chain(table, "services").await {
+                        warn!(table, "somebody removed the rules of Services; building them anew");
                         in_kernel = false;
                     }
                 }
             }
-            let Some(changes) = self.take_changes() else { continue };
-            // What fails here is tried again with the next change or check.
-            answering.become_(self.health_ports()).await;
+            let Some((generation, changes)) = self.shared.model.lock().take_changes() else { continue };
             let change = rules.change(changes);
-            stale.extend(change.stale);
-            if in_kernel && change.transaction.is_empty() {
-                continue;
-            }
-            let took = match in_kernel {
-                true => self.apply(&change.transaction).await || self.apply(&rules.everything()).await,
-                false => self.apply(&rules.everything()).await,
-            };
-            in_kernel = took;
-            if took {
-                let stale = std::mem::take(&mut stale);
-                if stale.len() > FORGET_ONE_BY_ONE {
-                    // Takes a while and nothing waits for it.
-                    tokio::spawn(forget(stale));
-                } else {
-                    forget(stale).await;
-                }
-                self.shared.applied.send_modify(|count| *count += 1);
+            in_kernel = (in_kernel && self.apply(&change, &mut netlink).await) || self.rebuild(&rules).await;
+            self.check_flows(change.datagrams);
+            let health = self.shared.model.lock().health(in_kernel);
+            // What fails here is tried again with the next change or check.
+            answering.become_(health).await;
+            if in_kernel {
+                self.shared.applied.send_replace(Some(generation));
             } else {
+                tokio::time::sleep(RETRY_AFTER).await;
                 self.shared.wake.notify_one();
-                tokio::select! {
-                    () = stop.cancelled() => break,
-                    () = tokio::time::sleep(RETRY_AFTER) => {}
-                }
             }
         }
-        self.apply(&Rules::removal(&self.shared.table)).await;
+    }
+
+    /// The socket is kept, since closing it waits for the kernel to free what was deleted.
+    async fn apply(&self, change: &Change, netlink: &mut Option<Netlink>) -> bool {
+        let table = &self.shared.table;
+        let applied = match change.only_edits().filter(|edits| edits.len() <= elements::EDITS_MAX) {
+            Some([]) => Ok(()),
+            Some(edits) => netlink.take().map_or_else(Netlink::open, Ok).and_then(|socket| {
+                elements::commit(&socket, table, edits)?;
+                *netlink = Some(socket);
+                Ok(())
+            }),
+            None => nft::apply(&change.transaction(table)).await.map_err(std::io::Error::other),
+        };
+        applied
+            .inspect_err(|error| warn!(%error, "a change of Services was refused; building the rules anew"))
+            .is_ok()
+    }
+
+    async fn rebuild(&self, rules: &Rules) -> bool {
+        let built = nft::apply(&rules.everything()).await;
+        match &built {
+            Ok(()) => self.check_flows(rules.datagrams()),
+            Err(error) => warn!(%error, "nft refused the rules of Services"),
+        }
+        built.is_ok()
+    }
+
+    fn check_flows(&self, datagrams: Datagrams) {
+        if !datagrams.is_empty() {
+            self.shared.datagrams.lock().extend(datagrams);
+            self.shared.wake_flows.notify_one();
+        }
+    }
+
+    async fn keep_flows(&self) {
+        loop {
+            self.shared.wake_flows.notified().await;
+            let targets = std::mem::take(&mut *self.shared.datagrams.lock());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || flows::forget_stale(&targets)).await {
+                warn!(%error, "UDP flows to endpoints that are gone cannot be ended (CONFIG_NF_CT_NETLINK)");
+            }
+            tokio::time::sleep(FLOWS_PAUSE).await;
+        }
     }
 
     fn touch(&self, mut model: parking_lot::MutexGuard<'_, Model>, key: ServiceKey) {
         model.dirty.insert(key);
+        self.changed(model);
+    }
+
+    fn changed(&self, mut model: parking_lot::MutexGuard<'_, Model>) {
+        model.generation += 1;
         drop(model);
         self.shared.wake.notify_one();
     }
+}
 
-    /// What to compile anew; `None` while not everything was heard.
-    fn take_changes(&self) -> Option<Vec<(ServiceKey, Option<Pieces>)>> {
-        let mut model = self.shared.model.lock();
-        if !model.services_complete || !model.slices_complete {
+type Compiled = Vec<(ServiceKey, Option<Pieces>)>;
+
+impl Model {
+    /// The Services that changed, compiled, and the generation they lead to; `None` while not everything was heard.
+    fn take_changes(&mut self) -> Option<(u64, Compiled)> {
+        if !self.services_complete || !self.slices_complete {
             return None;
         }
-        let dirty = std::mem::take(&mut model.dirty);
-        let compiled = dirty.into_iter().map(|key| {
-            let pieces = model.services.get(&key).map(|service| {
-                let slices: Vec<&SliceModel> =
-                    model.slices.get(&key).into_iter().flat_map(BTreeMap::values).collect();
-                compile(&key, service, &slices, &self.shared.facts)
-            });
-            (key, pieces)
-        });
-        Some(compiled.collect())
-    }
-
-    /// Ports on which balancers ask, and how many endpoints of the Service they would find here.
-    fn health_ports(&self) -> BTreeMap<u16, (ServiceKey, usize)> {
-        let model = self.shared.model.lock();
-        let asked = model.services.iter().filter_map(|(key, service)| Some((service.health_port?, key)));
-        let counted = asked.map(|(port, key)| {
-            let slices = model.slices.get(key).into_iter().flat_map(BTreeMap::values);
-            let here = slices.flat_map(|slice| &slice.endpoints).filter(|one| one.local && one.ready);
-            let addresses: HashSet<_> = here.map(|one| one.address).collect();
-            (port, (key.clone(), addresses.len()))
-        });
-        counted.collect()
-    }
-
-    async fn is_in_kernel(&self) -> bool {
-        // Checked, not done: unlike listing, it costs the same however many Services there are.
-        let probe = format!("add rule inet {} services accept\n", self.shared.table);
-        run("nft", &["--check", "-f", "-"], Some(&probe)).await.is_ok()
-    }
-
-    async fn apply(&self, transaction: &str) -> bool {
-        if transaction.is_empty() {
-            return true;
-        }
-        match run("nft", &["-f", "-"], Some(transaction)).await {
-            Ok(_) => true,
-            Err(error) => {
-                warn!(%error, "nft refused the rules of Services");
-                false
+        let mut compiled = Vec::new();
+        for key in std::mem::take(&mut self.dirty) {
+            let service = self.services.get(&key);
+            let slices: Vec<&SliceModel> =
+                self.slices.get(&key).into_iter().flat_map(BTreeMap::values).collect();
+            self.checked.remove(&key);
+            if let Some(port) = service.and_then(|service| service.health_port) {
+                let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
+                let here = endpoints.filter(|one| one.ready && one.local == Some(true));
+                let addresses: HashSet<_> = here.map(|one| one.address).collect();
+                self.checked.insert(key.clone(), (port, addresses.len()));
             }
+            let pieces = service.map(|service| compile(&key, service, &slices, &self.facts));
+            compiled.push((key, pieces));
         }
+        Some((self.generation, compiled))
+    }
+
+    /// What balancers hear, by port. The proxy is `healthy` while the kernel takes its rules.
+    fn health(&self, healthy: bool) -> BTreeMap<u16, Health> {
+        let services = self.checked.iter().map(|(service, &(port, endpoints))| {
+            (port, Health::Service { service: service.clone(), endpoints, healthy })
+        });
+        let node = Health::Node { healthy, eligible: !self.draining };
+        services.chain(self.facts.healthz_port.map(|port| (port, node))).collect()
     }
 }
 
 fn key_of(service: &Service) -> Option<ServiceKey> {
     Some(ServiceKey::new(service.metadata.namespace.clone()?, service.metadata.name.clone()?))
-}
-
-/// More stale flows than this are not worth a process each.
-const FORGET_ONE_BY_ONE: usize = 16;
-
-/// Tracked datagram flows outlive rules: they would go to an endpoint that is gone for as long as the
-/// client keeps sending.
-async fn forget(stale: Vec<StaleFlow>) {
-    if stale.len() > FORGET_ONE_BY_ONE {
-        // All translated datagram flows: those that are right find their endpoint again with the next packet.
-        for family in ["ipv4", "ipv6"] {
-            let _ = run("conntrack", &["-D", "-f", family, "-p", "udp", "--dst-nat"], None).await;
-            // And those that went to a Service address before it had an endpoint.
-            let untranslated = stale.iter().filter(|flow| flow.endpoint.is_none()).take(FORGET_ONE_BY_ONE);
-            for ip in untranslated.filter_map(|flow| flow.target.address) {
-                let _ = run("conntrack", &["-D", "-p", "udp", "--orig-dst", &ip.to_string()], None).await;
-            }
-        }
-        return;
-    }
-    for flow in stale {
-        let port = flow.target.port.to_string();
-        let family = if flow.target.family == crate::compile::Family::V4 { "ipv4" } else { "ipv6" };
-        let mut arguments = vec!["-D", "-f", family, "-p", "udp", "--orig-port-dst", &port];
-        let address = flow.target.address.map(|address| address.to_string());
-        if let Some(address) = &address {
-            arguments.extend(["--orig-dst", address]);
-        }
-        let endpoint = flow.endpoint.map(|endpoint| endpoint.to_string());
-        if let Some(endpoint) = &endpoint {
-            arguments.extend(["--reply-src", endpoint]);
-        }
-        // It also fails when there was nothing to delete, which is the usual case.
-        if let Err(CommandError::Missing { .. }) = run("conntrack", &arguments, None).await {
-            debug!("conntrack is not installed; datagram flows to gone endpoints end by their timeout");
-            return;
-        }
-    }
 }

@@ -1,12 +1,13 @@
 //! The table as a whole, and the transaction that leads from one state of it to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
-use crate::compile::{DatagramTarget, Family, MASQUERADE_MARK, Map, Pieces};
+use node_network::{Family, Subnet, nft};
+
+use crate::compile::{Datagrams, Field, MASQUERADE_MARK, Map, Pieces, Value};
 use crate::model::ServiceKey;
 
-const MAPS: [Map; 8] = [
+const MAPS: [Map; 9] = [
     Map::ServiceIps,
     Map::ServiceNodePorts,
     Map::RefusedIps,
@@ -15,11 +16,8 @@ const MAPS: [Map; 8] = [
     Map::Endpoints,
     Map::PortEndpoints,
     Map::Hairpin,
+    Map::Listeners,
 ];
-const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
-
-/// Elements per command: nft's parser is quadratic in nothing, but netlink messages have an end.
-const ELEMENTS_PER_COMMAND: usize = 500;
 
 /// What the kernel should hold. [`Rules::change`] keeps it and says how to get there.
 #[derive(Debug)]
@@ -28,158 +26,162 @@ pub struct Rules {
     services: BTreeMap<ServiceKey, Pieces>,
     /// Who wants an element, and as what. Two Services may claim one (an external IP, an address being
     /// reused); the first by name has it until it lets go.
-    claims: BTreeMap<Element, BTreeMap<ServiceKey, String>>,
-    /// How many Services use each shared chain.
-    shared: BTreeMap<String, usize>,
+    claims: BTreeMap<Element, Vec<(ServiceKey, String)>>,
+    /// Shared chains stay when their last user goes, so that the next one needs elements only. There are a few
+    /// for each number of endpoints that a Service has had.
+    shared: BTreeMap<String, Vec<String>>,
+    service_cidrs: Vec<Subnet>,
 }
 
 type Element = (Map, Family, String);
 
-/// One step: a transaction for `nft -f -`, and the datagram flows to forget after it.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// One step of the table.
+#[derive(Debug, Default)]
 pub struct Change {
-    /// Empty if nothing has to change.
-    pub transaction: String,
-    pub stale: Vec<StaleFlow>,
+    script: Script,
+    /// Deletions first.
+    edits: Vec<Edit>,
+    /// UDP destinations whose tracked flows may lead to where nobody is.
+    pub datagrams: Datagrams,
 }
 
-/// Connection tracking entries that would send datagrams to where nobody is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StaleFlow {
-    pub target: DatagramTarget,
-    /// `None`: all of the target, since it had no endpoint and now has.
-    pub endpoint: Option<IpAddr>,
+/// An element that comes or, without a value, goes.
+#[derive(Debug)]
+pub struct Edit {
+    pub(crate) element: Element,
+    pub(crate) value: Option<String>,
+}
+
+impl Change {
+    /// The edits, unless chains or sets change as well.
+    pub fn only_edits(&self) -> Option<&[Edit]> {
+        (self.script == Script::default()).then_some(&self.edits)
+    }
+
+    /// All of it for `nft -f -`; empty if nothing has to change.
+    pub fn transaction(&self, table: &str) -> String {
+        self.script.finish(table, self.edits.iter().map(|edit| (&edit.element, edit.value.as_ref())))
+    }
 }
 
 impl Rules {
     /// An empty table of that name, not yet in the kernel.
-    pub fn new(table: &str) -> Rules {
-        Rules {
-            table: table.to_owned(),
-            services: BTreeMap::new(),
-            claims: BTreeMap::new(),
-            shared: BTreeMap::new(),
-        }
+    pub fn new(table: &str, service_cidrs: Vec<Subnet>) -> Rules {
+        let (services, claims, shared) = Default::default();
+        Rules { table: table.to_owned(), services, claims, shared, service_cidrs }
     }
 
     /// Puts `changes` in place of what these Services had (`None`: gone).
     pub fn change(&mut self, changes: Vec<(ServiceKey, Option<Pieces>)>) -> Change {
-        let mut script = Script::default();
-        let mut stale = Vec::new();
+        let mut change = Change::default();
         let mut touched: BTreeMap<Element, Option<String>> = BTreeMap::new();
         for (key, next) in changes {
-            let next = next.unwrap_or_default();
+            let mut next = next.unwrap_or_default();
             let last = self.services.remove(&key).unwrap_or_default();
-            if last != next {
-                stale.extend(stale_flows(&last, &next));
-                script.chains_and_sets(&self.table, &last, &next);
-                self.share(&last, &next, &mut script);
-                for element in last.elements.keys().chain(next.elements.keys()) {
-                    touched.entry(element.clone()).or_insert_with(|| winner(&self.claims, element));
-                }
-                for element in last.elements.keys() {
-                    if let Some(claims) = self.claims.get_mut(element) {
-                        claims.remove(&key);
-                        if claims.is_empty() {
-                            self.claims.remove(element);
-                        }
-                    }
-                }
-                for (element, value) in &next.elements {
-                    self.claims.entry(element.clone()).or_default().insert(key.clone(), value.clone());
+            keep_numbers(&last, &mut next);
+            note_datagrams(&last.datagrams, &next.datagrams, &mut change.datagrams);
+            change.script.chains_and_sets(&self.table, &last, &next);
+            for (chain, rules) in std::mem::take(&mut next.shared) {
+                self.shared.entry(chain).or_insert_with_key(|chain| {
+                    change.script.chain(&self.table, chain, &rules);
+                    rules
+                });
+            }
+            let gone = last.elements.keys().filter(|element| !next.elements.contains_key(element));
+            let new =
+                next.elements.iter().filter(|(element, value)| last.elements.get(element) != Some(value));
+            for element in gone.chain(new.map(|(element, _)| element)) {
+                let claims = self.claims.entry(element.clone()).or_insert_with(|| Vec::with_capacity(1));
+                touched.entry(element.clone()).or_insert_with(|| winner(claims).cloned());
+                claims.retain(|(owner, _)| *owner != key);
+                claims.extend(next.elements.get(element).map(|value| (key.clone(), value.clone())));
+                if claims.is_empty() {
+                    self.claims.remove(element);
                 }
             }
             if next != Pieces::default() {
                 self.services.insert(key, next);
             }
         }
-        let mut gone: BTreeMap<(Map, Family), Vec<String>> = BTreeMap::new();
-        let mut come: BTreeMap<(Map, Family), Vec<String>> = BTreeMap::new();
+        let mut additions = Vec::new();
         for (element, before) in touched {
-            let after = winner(&self.claims, &element);
-            if before == after {
+            let after = self.claims.get(&element).and_then(|claims| winner(claims));
+            if before.as_ref() == after {
                 continue;
             }
-            let (map, family, key) = element;
             if before.is_some() {
-                gone.entry((map, family)).or_default().push(key.clone());
+                change.edits.push(Edit { element: element.clone(), value: None });
             }
-            if let Some(value) = after {
-                let text = if value.is_empty() { key } else { format!("{key} : {value}") };
-                come.entry((map, family)).or_default().push(text);
-            }
+            additions.extend(after.map(|value| Edit { element, value: Some(value.clone()) }));
         }
-        // A chain may have lost its last user and found another within this change.
-        for chain in std::mem::take(&mut script.idle) {
-            if self.shared.get(&chain) == Some(&0) {
-                self.shared.remove(&chain);
-                script.drop_chain(&self.table, &chain);
-            }
-        }
-        let transaction = script.finish(&self.table, &gone, &come);
-        Change { transaction, stale }
-    }
-
-    /// Shared chains come with their first user and go with their last.
-    fn share(&mut self, last: &Pieces, next: &Pieces, script: &mut Script) {
-        for (chain, rules) in &next.shared {
-            let users = self.shared.entry(chain.clone()).or_default();
-            *users += usize::from(!last.shared.contains_key(chain));
-            if *users == 1 && !last.shared.contains_key(chain) {
-                script.chain(&self.table, chain, rules);
-            }
-        }
-        for chain in last.shared.keys().filter(|chain| !next.shared.contains_key(*chain)) {
-            if let Some(users) = self.shared.get_mut(chain) {
-                *users -= 1;
-                if *users == 0 {
-                    script.idle.insert(chain.clone());
-                }
-            }
-        }
+        change.edits.append(&mut additions);
+        change
     }
 
     /// Builds the whole table anew, whatever the kernel holds now.
     pub fn everything(&self) -> String {
         let mut script = Script::default();
-        let mut shared = BTreeSet::new();
+        for (chain, rules) in &self.shared {
+            script.chain(&self.table, chain, rules);
+        }
         for pieces in self.services.values() {
             script.chains_and_sets(&self.table, &Pieces::default(), pieces);
-            for (chain, rules) in &pieces.shared {
-                if shared.insert(chain) {
-                    script.chain(&self.table, chain, rules);
-                }
-            }
         }
-        let mut come: BTreeMap<(Map, Family), Vec<String>> = BTreeMap::new();
-        for (map, family, key) in self.claims.keys() {
-            let Some(value) = winner(&self.claims, &(*map, *family, key.clone())) else { continue };
-            let text = if value.is_empty() { key.clone() } else { format!("{key} : {value}") };
-            come.entry((*map, *family)).or_default().push(text);
-        }
-        base(&self.table) + &script.finish(&self.table, &BTreeMap::new(), &come)
+        let elements = self.claims.iter().map(|(element, claims)| (element, winner(claims)));
+        base(&self.table, &self.service_cidrs) + &script.finish(&self.table, elements)
     }
 
-    /// Removes the table, there or not.
-    pub fn removal(table: &str) -> String {
-        format!("add table inet {table}\ndelete table inet {table}\n")
+    /// Every UDP destination: any flow may have begun while the table was not what it should be.
+    pub fn datagrams(&self) -> Datagrams {
+        // Backwards, so that the first by name has the last word.
+        self.services.values().rev().flat_map(|pieces| pieces.datagrams.clone()).collect()
     }
 }
 
-fn winner(claims: &BTreeMap<Element, BTreeMap<ServiceKey, String>>, element: &Element) -> Option<String> {
-    claims.get(element).and_then(|claims| claims.values().next()).cloned()
+fn winner(claims: &[(ServiceKey, String)]) -> Option<&String> {
+    claims.iter().min().map(|(_, value)| value)
+}
+
+/// Renumbers the endpoints of `next` so that those which stay keep their element. Numbers have no gaps, so the
+/// last endpoint takes the place of one that goes.
+fn keep_numbers(last: &Pieces, next: &mut Pieces) {
+    if last.elements.is_empty() {
+        return;
+    }
+    let mut destinations: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (element, value) in &mut next.elements {
+        if let (Map::Endpoints | Map::PortEndpoints, family, key) = element {
+            let destination = key.rsplit_once(" . ").map(|(destination, _number)| destination);
+            destinations.entry((family, destination)).or_default().push((last.elements.get(element), value));
+        }
+    }
+    for places in destinations.into_values() {
+        let mut unplaced: BTreeSet<String> = places.iter().map(|(_, value)| String::clone(value)).collect();
+        let mut free = Vec::new();
+        for (before, place) in places {
+            match before.and_then(|before| unplaced.take(before)) {
+                Some(stays) => *place = stays,
+                None => free.push(place),
+            }
+        }
+        free.into_iter().zip(unplaced).for_each(|(place, endpoint)| *place = endpoint);
+    }
+}
+
+fn note_datagrams(last: &Datagrams, next: &Datagrams, changed: &mut Datagrams) {
+    for target in last.keys().chain(next.keys()).filter(|target| last.get(target) != next.get(target)) {
+        changed.entry(target.clone()).or_default().extend(next.get(target).into_iter().flatten());
+    }
 }
 
 /// The parts of a transaction, in the order nft needs: what is referred to exists before, and what goes
 /// is referred to by nothing any more.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 struct Script {
     declare: String,
     fill: String,
     empty: String,
     remove: String,
-    /// Shared chains without a user so far.
-    idle: BTreeSet<String>,
 }
 
 impl Script {
@@ -208,11 +210,8 @@ impl Script {
         }
     }
 
-    /// Adding what is there is no error, so a chain that was about to go may come back; its rules are
-    /// then flushed first.
     fn chain(&mut self, table: &str, chain: &str, rules: &[String]) {
         self.declare += &format!("add chain inet {table} {chain}\n");
-        self.fill += &format!("flush chain inet {table} {chain}\n");
         for rule in rules {
             self.fill += &format!("add rule inet {table} {chain} {rule}\n");
         }
@@ -223,85 +222,46 @@ impl Script {
         self.remove += &format!("delete chain inet {table} {chain}\n");
     }
 
-    fn finish(
-        self,
+    fn finish<'a>(
+        &self,
         table: &str,
-        gone: &BTreeMap<(Map, Family), Vec<String>>,
-        come: &BTreeMap<(Map, Family), Vec<String>>,
+        edits: impl Iterator<Item = (&'a Element, Option<&'a String>)>,
     ) -> String {
-        let mut text = self.declare + &self.fill;
-        for (verb, elements) in [("delete", gone), ("add", come)] {
-            for ((map, family), keys) in elements {
-                for keys in keys.chunks(ELEMENTS_PER_COMMAND) {
-                    let name = name_of(*map, *family);
-                    text += &format!("{verb} element inet {table} {name} {{ {} }}\n", keys.join(", "));
-                }
-            }
+        let mut commands: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        for ((map, family, key), value) in edits {
+            commands.entry((value.is_some(), *map, *family)).or_default().push(match value {
+                Some(value) if !value.is_empty() => format!("{key} : {value}"),
+                _ => key.clone(),
+            });
+        }
+        let mut text = self.declare.clone() + &self.fill;
+        for ((adds, map, family), elements) in commands {
+            text += &nft::elements(if adds { "add" } else { "delete" }, table, &map.name(family), &elements);
         }
         text + &self.empty + &self.remove
     }
 }
 
-fn stale_flows(last: &Pieces, next: &Pieces) -> Vec<StaleFlow> {
-    let none = BTreeSet::new();
-    let mut stale = Vec::new();
-    for (target, before) in &last.datagrams {
-        let after = next.datagrams.get(target).unwrap_or(&none);
-        let gone = before.difference(after);
-        stale.extend(gone.map(|ip| StaleFlow { target: target.clone(), endpoint: Some(*ip) }));
-    }
-    for (target, after) in &next.datagrams {
-        let before = last.datagrams.get(target).unwrap_or(&none);
-        if before.is_empty() && !after.is_empty() {
-            stale.push(StaleFlow { target: target.clone(), endpoint: None });
-        }
-    }
-    stale
-}
-
-fn name_of(map: Map, family: Family) -> String {
-    let name = match map {
-        Map::ServiceIps => "service-ips",
-        Map::ServiceNodePorts => "service-nodeports",
-        Map::RefusedIps => "refused-ips",
-        Map::RefusedNodePorts => "refused-nodeports",
-        Map::ClusterIps => "cluster-ips",
-        Map::Endpoints => "endpoints",
-        Map::PortEndpoints => "port-endpoints",
-        Map::Hairpin => "hairpin",
-    };
-    match family {
-        Family::V4 => format!("{name}-4"),
-        Family::V6 => format!("{name}-6"),
-    }
-}
-
 /// The table without any Service.
-fn base(table: &str) -> String {
-    let mut text = Rules::removal(table) + &format!("add table inet {table}\n");
-    for family in FAMILIES {
-        let address = match family {
-            Family::V4 => "ipv4_addr",
-            Family::V6 => "ipv6_addr",
+fn base(table: &str, service_cidrs: &[Subnet]) -> String {
+    let mut text = nft::empty_table(table);
+    for family in Family::BOTH {
+        let types = |fields: &[Field]| {
+            let names = fields.iter().map(|field| match field {
+                Field::Address => family.address_type(),
+                Field::Protocol => "inet_proto",
+                Field::Port => "inet_service",
+                Field::Mark => "mark",
+            });
+            names.collect::<Vec<_>>().join(" . ")
         };
         for map in MAPS {
-            let name = name_of(map, family);
-            text += &match map {
-                Map::ServiceIps | Map::RefusedIps => format!(
-                    "add map inet {table} {name} {{ type {address} . inet_proto . inet_service : verdict; }}\n"
-                ),
-                Map::ServiceNodePorts | Map::RefusedNodePorts => {
-                    format!("add map inet {table} {name} {{ type inet_proto . inet_service : verdict; }}\n")
-                }
-                Map::Endpoints => format!(
-                    "add map inet {table} {name} {{ type {address} . inet_proto . inet_service . mark : {address} . inet_service; }}\n"
-                ),
-                Map::PortEndpoints => format!(
-                    "add map inet {table} {name} {{ type inet_proto . inet_service . mark : {address} . inet_service; }}\n"
-                ),
-                Map::ClusterIps => format!("add set inet {table} {name} {{ type {address}; }}\n"),
-                Map::Hairpin => format!("add set inet {table} {name} {{ type {address} . {address}; }}\n"),
+            let (kind, types) = match map.layout() {
+                (key, Value::Nothing) => ("set", types(key)),
+                (key, Value::Verdict) => ("map", types(key) + " : verdict"),
+                (key, Value::Fields(value)) => ("map", types(key) + " : " + &types(value)),
             };
+            text += &format!("add {kind} inet {table} {} {{ type {types}; }}\n", map.name(family));
         }
     }
     let chain = |name: &str, hook: &str, rules: &[&str]| {
@@ -328,8 +288,9 @@ fn base(table: &str) -> String {
             "meta nfproto ipv6 fib daddr type local ip6 daddr != ::1 meta l4proto . th dport vmap @service-nodeports-6",
         ],
     );
-    text += &chain("nat-prerouting", "nat hook prerouting priority dstnat", &["jump services"]);
-    text += &chain("nat-output", "nat hook output priority -100", &["jump services"]);
+    // Before kube-proxy (-100), which would send the node's own Services to their endpoints.
+    text += &chain("nat-prerouting", "nat hook prerouting priority -110", &["jump services"]);
+    text += &chain("nat-output", "nat hook output priority -110", &["jump services"]);
     let masquerade = format!(
         "meta mark & {MASQUERADE_MARK} != 0 meta mark set meta mark xor {MASQUERADE_MARK} masquerade fully-random"
     );
@@ -352,16 +313,24 @@ fn base(table: &str) -> String {
         ],
     );
     let unknown_port = ["ip daddr @cluster-ips-4 goto refuse", "ip6 daddr @cluster-ips-6 goto refuse"];
+    text += &chain("unknown", "", &unknown_port);
+    // Dropped, not refused: the Service may be a moment away, and the client's next attempt finds it.
+    for cidr in service_cidrs {
+        text += &format!("add rule inet {table} unknown {} daddr {cidr} drop\n", cidr.family().keyword());
+    }
     for (name, hook) in [
         ("filter-forward", "filter hook forward priority -110"),
         ("filter-output", "filter hook output priority -90"),
     ] {
-        text += &chain(name, hook, &["ct state new jump refused", unknown_port[0], unknown_port[1]]);
+        text += &chain(name, hook, &["ct state new jump refused", "ct state new jump unknown"]);
     }
     text += &chain(
         "filter-input",
         "filter hook input priority -110",
         &[
+            "ct state established accept",
+            "ct status & dnat == 0 ip daddr . meta l4proto . th dport @listeners-4 drop",
+            "ct status & dnat == 0 ip6 daddr . meta l4proto . th dport @listeners-6 drop",
             "ct state new jump refused",
             "ct state new meta nfproto ipv4 fib daddr type local meta l4proto . th dport vmap @refused-nodeports-4",
             "ct state new meta nfproto ipv6 fib daddr type local meta l4proto . th dport vmap @refused-nodeports-6",

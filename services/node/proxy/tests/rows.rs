@@ -9,7 +9,7 @@ use node_proxy::{LocalService, NodeFacts};
 use serde_json::{Value, json};
 
 fn facts() -> NodeFacts {
-    NodeFacts { pod_cidrs: vec!["10.244.0.0/16".parse().unwrap()] }
+    NodeFacts { pod_cidrs: vec!["10.244.0.0/16".parse().unwrap()], ..NodeFacts::default() }
 }
 
 fn service(spec: Value) -> ServiceModel {
@@ -219,17 +219,18 @@ fn named(name: &str, ip: &str, endpoints: &[&str]) -> (ServiceKey, Option<Pieces
 
 #[test]
 fn a_changed_endpoint_touches_one_chain() {
-    let mut rules = Rules::new("t");
+    let mut rules = Rules::new("t", Vec::new());
     rules.change(
         (0..50).map(|at| named(&format!("s{at}"), &format!("10.96.1.{at}"), &["10.244.1.2"])).collect(),
     );
     assert_eq!(
-        rules.change(vec![named("s7", "10.96.1.7", &["10.244.1.2"])]).transaction,
+        rules.change(vec![named("s7", "10.96.1.7", &["10.244.1.2"])]).transaction("t"),
         "",
         "nothing changed"
     );
 
-    let change = rules.change(vec![named("s7", "10.96.1.7", &["10.244.1.2", "10.244.2.2"])]).transaction;
+    let change =
+        rules.change(vec![named("s7", "10.96.1.7", &["10.244.1.2", "10.244.2.2@here"])]).transaction("t");
     let lines: Vec<&str> =
         change.lines().filter(|line| !line.contains(" chain ") && !line.contains(" rule ")).collect();
     let expected = [
@@ -240,25 +241,24 @@ fn a_changed_endpoint_touches_one_chain() {
     ];
     assert_eq!(lines, expected, "{change}");
 
-    let change = rules.change(vec![named("s7", "10.96.1.7", &[])]).transaction;
+    let change = rules.change(vec![named("s7", "10.96.1.7", &[])]).transaction("t");
     let refused = "add element inet t refused-ips-4 { 10.96.1.7 . tcp . 80 : goto refuse }";
     assert!(change.contains(refused), "{change}");
     assert!(change.contains("delete element inet t service-ips-4 { 10.96.1.7 . tcp . 80 }"), "{change}");
-    // 10.244.1.2 still serves others.
     assert!(change.contains("delete element inet t hairpin-4 { 10.244.2.2 . 10.244.2.2 }"), "{change}");
 }
 
 #[test]
 fn an_address_claimed_twice_passes_on() {
-    let mut rules = Rules::new("t");
+    let mut rules = Rules::new("t", Vec::new());
     rules.change(vec![named("a", "10.96.1.1", &["10.244.1.2"])]);
     assert!(
         !rules
             .change(vec![named("b", "10.96.1.1", &["10.244.1.3"])])
-            .transaction
+            .transaction("t")
             .contains("element inet t service-ips-4")
     );
-    let change = rules.change(vec![(key("a"), None)]).transaction;
+    let change = rules.change(vec![(key("a"), None)]).transaction("t");
     assert!(
         change.contains("add element inet t endpoints-4 { 10.96.1.1 . tcp . 80 . 0 : 10.244.1.3 . 8080 }"),
         "{change}"
@@ -272,7 +272,7 @@ fn an_address_claimed_twice_passes_on() {
 
 #[test]
 fn the_nodes_own_services_win() {
-    let mut rules = Rules::new("t");
+    let mut rules = Rules::new("t", Vec::new());
     let own = LocalService {
         address: "10.96.0.1".parse().unwrap(),
         port: 80,
@@ -287,27 +287,16 @@ fn the_nodes_own_services_win() {
 }
 
 #[test]
-fn datagram_flows_of_gone_endpoints_are_forgotten() {
-    let udp = |endpoints: &[&str]| {
-        let service = service(json!({"ports": [{"port": 53, "protocol": "UDP"}]}));
-        let mut slice = slice(endpoints);
-        slice.ports[0].protocol = node_proxy::model::Protocol::Udp;
-        vec![(key("dns"), Some(compile(&key("dns"), &service, &[&slice], &facts())))]
-    };
-    let mut rules = Rules::new("t");
-    for (endpoints, stale) in [
-        (&["10.244.1.2"][..], "all"),
-        (&["10.244.1.2", "10.244.1.3"], ""),
-        (&["10.244.1.3"], "10.244.1.2"),
-        (&[], "10.244.1.3"),
-        (&["10.244.1.4"], "all"),
-    ] {
-        let change = rules.change(udp(endpoints));
-        let said: Vec<String> = change
-            .stale
-            .iter()
-            .map(|flow| flow.endpoint.map_or("all".to_owned(), |ip| ip.to_string()))
-            .collect();
-        assert_eq!(said.join(" "), stale, "{endpoints:?}");
+fn one_of_many_endpoints_comes_and_goes_without_moving_the_others() {
+    let addresses: Vec<String> = (1..=200).map(|at| format!("10.244.1.{at}")).collect();
+    let all: Vec<&str> = addresses.iter().map(String::as_str).collect();
+    let mut rules = Rules::new("t", Vec::new());
+    rules.change(vec![named("other", "10.96.1.2", &all[1..]), named("big", "10.96.1.1", &all)]);
+    // Two edits change the count; the rest is the endpoint, and the last one moving into its place.
+    for (endpoints, edits) in [(&all[1..], 5), (&all[..], 3), (&all[..], 0)] {
+        let change = rules.change(vec![named("big", "10.96.1.1", endpoints)]);
+        assert_eq!(change.only_edits().map(<[_]>::len), Some(edits), "{}", change.transaction("t"));
     }
+    let table = rules.everything();
+    assert!(all[1..].iter().all(|address| table.matches(&format!(": {address} . ")).count() == 2));
 }

@@ -1,0 +1,102 @@
+//! A transaction of map elements. The numbers are those of `linux/netfilter/nf_tables.h`.
+
+use std::io;
+use std::net::IpAddr;
+
+use super::{NLM_F_ACK, Netlink, attribute, message, nested};
+use crate::compile::{Field, Value};
+use crate::rules::Edit;
+
+/// Edits in one transaction: it is one datagram, which has to fit the socket's usual 208 KiB.
+pub(crate) const EDITS_MAX: usize = 500;
+
+const NFNL_MSG_BATCH_BEGIN: u16 = 16;
+const NFNL_MSG_BATCH_END: u16 = 17;
+const NFNL_SUBSYS_NFTABLES: u16 = 10;
+const NFT_MSG_NEWSETELEM: u16 = 12;
+const NFT_MSG_DELSETELEM: u16 = 14;
+const NFPROTO_INET: u8 = 1;
+const NFTA_SET_ELEM_LIST_TABLE: u16 = 1;
+const NFTA_SET_ELEM_LIST_SET: u16 = 2;
+const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_SET_ELEM_KEY: u16 = 1;
+const NFTA_SET_ELEM_DATA: u16 = 2;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_DATA_VERDICT: u16 = 2;
+const NFTA_VERDICT_CODE: u16 = 1;
+const NFTA_VERDICT_CHAIN: u16 = 2;
+const NF_DROP: i32 = 0;
+const NFT_GOTO: i32 = -4;
+
+/// Makes all of `edits`, which are not empty, or none. After an error the socket may hold more of them, and
+/// is of no further use.
+pub(crate) fn commit(netlink: &Netlink, table: &str, edits: &[Edit]) -> io::Result<()> {
+    let mut batch = message(NFNL_MSG_BATCH_BEGIN, 0, 0, NFNL_SUBSYS_NFTABLES, &[]);
+    for (at, edit) in edits.iter().enumerate() {
+        let (map, family, key) = &edit.element;
+        let (key_fields, value) = map.layout();
+        let mut element = nested(NFTA_SET_ELEM_KEY, &concatenation(key, key_fields)?);
+        match (&edit.value, value) {
+            (None, _) | (_, Value::Nothing) => {}
+            (Some(text), Value::Verdict) => element.extend(nested(NFTA_SET_ELEM_DATA, &verdict(text))),
+            (Some(text), Value::Fields(fields)) => {
+                element.extend(nested(NFTA_SET_ELEM_DATA, &concatenation(text, fields)?))
+            }
+        }
+        let attributes = [
+            name(NFTA_SET_ELEM_LIST_TABLE, table),
+            name(NFTA_SET_ELEM_LIST_SET, &map.name(*family)),
+            nested(NFTA_SET_ELEM_LIST_ELEMENTS, &nested(NFTA_LIST_ELEM, &element)),
+        ];
+        let verb = if edit.value.is_some() { NFT_MSG_NEWSETELEM } else { NFT_MSG_DELSETELEM };
+        // Errors come unasked, and before the acknowledgement of the last edit.
+        let flags = if at + 1 == edits.len() { NLM_F_ACK } else { 0 };
+        batch.extend(message(
+            (NFNL_SUBSYS_NFTABLES << 8) | verb,
+            flags,
+            NFPROTO_INET,
+            0,
+            &attributes.concat(),
+        ));
+    }
+    batch.extend(message(NFNL_MSG_BATCH_END, 0, 0, NFNL_SUBSYS_NFTABLES, &[]));
+    netlink.exchange(&batch, |_| {})
+}
+
+/// `10.96.0.5 . tcp . 80` as the kernel holds it: each field fills whole registers of four bytes.
+fn concatenation(text: &str, fields: &[Field]) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for (word, field) in text.split(" . ").zip(fields) {
+        match field {
+            Field::Address => match word.parse().map_err(io::Error::other)? {
+                IpAddr::V4(address) => bytes.extend(address.octets()),
+                IpAddr::V6(address) => bytes.extend(address.octets()),
+            },
+            Field::Protocol => bytes.push(match word {
+                "tcp" => 6,
+                "udp" => 17,
+                "sctp" => 132,
+                _ => return Err(io::ErrorKind::InvalidInput.into()),
+            }),
+            Field::Port => bytes.extend(word.parse::<u16>().map_err(io::Error::other)?.to_be_bytes()),
+            Field::Mark => bytes.extend(word.parse::<u32>().map_err(io::Error::other)?.to_ne_bytes()),
+        }
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+    }
+    Ok(attribute(NFTA_DATA_VALUE, &bytes))
+}
+
+/// `goto CHAIN` or `drop`.
+fn verdict(text: &str) -> Vec<u8> {
+    let code = |code: i32| attribute(NFTA_VERDICT_CODE, &code.to_be_bytes());
+    let attributes = match text.strip_prefix("goto ") {
+        Some(chain) => [code(NFT_GOTO), name(NFTA_VERDICT_CHAIN, chain)].concat(),
+        None => code(NF_DROP),
+    };
+    nested(NFTA_DATA_VERDICT, &attributes)
+}
+
+fn name(kind: u16, text: &str) -> Vec<u8> {
+    attribute(kind, &[text.as_bytes(), &[0]].concat())
+}
