@@ -1,12 +1,19 @@
-//! Questions that are not the cluster's, asked of the machine's resolvers.
+//! Questions that are not the cluster's, asked of other resolvers.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
+
+use crate::cache::{Cache, Question};
+use crate::server::EDNS_UDP_BYTES;
+use crate::settings::Settings;
 
 /// Questions on their way at a time. Each holds a socket; a node full of pods with a dead resolver would
 /// otherwise run out of descriptors.
@@ -20,39 +27,78 @@ const UDP_BYTES: usize = 4096;
 
 const HEADER_BYTES: usize = 12;
 
-pub struct Forwarder {
-    resolvers: Vec<SocketAddr>,
+/// How long a resolver that was silent is asked last.
+const DISTRUST: Duration = Duration::from_secs(30);
+
+/// For one state of the settings: what the resolvers of another said goes with it.
+pub(crate) struct Forwarder {
+    pub settings: Settings,
+    /// The machine's.
+    pub resolvers: Vec<SocketAddr>,
     slots: Semaphore,
+    cache: Mutex<Cache>,
+    silent: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl Forwarder {
-    pub fn new(resolvers: Vec<SocketAddr>) -> Forwarder {
-        Forwarder { resolvers, slots: Semaphore::new(IN_FLIGHT) }
+    pub fn new(resolvers: Vec<SocketAddr>, settings: Settings) -> Forwarder {
+        Forwarder {
+            settings,
+            resolvers,
+            slots: Semaphore::new(IN_FLIGHT),
+            cache: Mutex::default(),
+            silent: Mutex::default(),
+        }
     }
 
-    /// The answer to `query` (a whole message), with its id restored; `None` if nobody answers.
-    pub async fn ask(&self, query: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
-        if query.len() < HEADER_BYTES {
-            return None;
+    /// `None` if nobody answers.
+    pub async fn ask(&self, question: Question) -> Option<Message> {
+        if let Some(answer) = self.cache.lock().get(&question, Instant::now()) {
+            return Some(answer);
         }
         let _slot = self.slots.try_acquire().ok()?;
-        let mut question = query.to_vec();
-        // An id of our own: the client's is known to whoever sits beside it.
-        question[..2].copy_from_slice(&rand::random::<u16>().to_be_bytes());
-        for resolver in &self.resolvers {
-            let asked = async {
-                match over_tcp {
-                    true => ask_tcp(*resolver, &question).await,
-                    false => ask_udp(*resolver, &question).await,
-                }
+        let query = query(&question).to_vec().ok()?;
+        let mut resolvers = self.settings.resolvers_of(&question.name).unwrap_or(&self.resolvers).to_vec();
+        resolvers.sort_by_cached_key(|resolver| {
+            self.silent.lock().get(resolver).copied().filter(|since| since.elapsed() < DISTRUST)
+        });
+        let mut failure = None;
+        for resolver in resolvers {
+            let Ok(Ok(answer)) = tokio::time::timeout(PATIENCE, exchange(resolver, &query)).await else {
+                self.silent.lock().insert(resolver, Instant::now());
+                continue;
             };
-            if let Ok(Ok(mut answer)) = tokio::time::timeout(PATIENCE, asked).await {
-                answer[..2].copy_from_slice(&query[..2]);
+            if matches!(answer.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain) {
+                self.cache.lock().put(question, &answer, self.settings.cache_seconds, Instant::now());
                 return Some(answer);
             }
+            failure = Some(answer);
         }
-        None
+        failure
     }
+}
+
+fn query(question: &Question) -> Message {
+    // An id of our own: the client's is known to whoever sits beside it.
+    let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+    query.metadata.recursion_desired = true;
+    query.metadata.checking_disabled = question.checking_disabled;
+    query.add_query(Query::query(question.name.clone(), question.kind));
+    if let Some(dnssec_ok) = question.dnssec_ok {
+        let mut edns = Edns::new();
+        edns.set_max_payload(EDNS_UDP_BYTES).set_dnssec_ok(dnssec_ok);
+        query.set_edns(edns);
+    }
+    query
+}
+
+async fn exchange(resolver: SocketAddr, query: &[u8]) -> io::Result<Message> {
+    let mut answer = ask_udp(resolver, query).await?;
+    let is_truncated = answer[2] & 0x02 != 0;
+    if is_truncated {
+        answer = ask_tcp(resolver, query).await.unwrap_or(answer);
+    }
+    Message::from_vec(&answer).map_err(io::Error::other)
 }
 
 async fn ask_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, ResponseCode};
+use hickory_proto::rr::{DNSClass, Record, RecordType};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::Subnet;
@@ -21,13 +21,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
+use crate::cache::Question;
 use crate::forward::Forwarder;
-use crate::zone::{Answer, Zone};
+use crate::settings::Settings;
+use crate::zone::{self, Answer, Zone};
 
 /// What a client without EDNS can take.
 const PLAIN_UDP_BYTES: usize = 512;
 /// What we send at most over UDP, and say so: fits every path without fragments (DNS flag day 2020).
-const EDNS_UDP_BYTES: u16 = 1232;
+pub(crate) const EDNS_UDP_BYTES: u16 = 1232;
+
+/// An A record with a compressed name; hardly any is shorter.
+const ADDRESS_RECORD_BYTES: usize = 16;
 
 /// Questions being worked on at a time; more are dropped, and asked again by their clients.
 const QUESTIONS: usize = 1024;
@@ -37,7 +42,7 @@ const CONNECTIONS: usize = 128;
 const IDLE: Duration = Duration::from_secs(10);
 
 /// Aliases of aliases followed.
-const ALIAS_DEPTH: usize = 4;
+const ALIAS_DEPTH: usize = 8;
 
 #[derive(Debug, Clone)]
 pub struct DnsConfig {
@@ -59,7 +64,7 @@ struct Shared {
     zone: RwLock<Zone>,
     services_complete: AtomicBool,
     slices_complete: AtomicBool,
-    forwarder: Forwarder,
+    forwarder: RwLock<Arc<Forwarder>>,
     questions: Arc<Semaphore>,
 }
 
@@ -70,9 +75,17 @@ impl Dns {
                 zone: RwLock::new(Zone::new(&config.domain, config.ranges)),
                 services_complete: AtomicBool::new(false),
                 slices_complete: AtomicBool::new(false),
-                forwarder: Forwarder::new(config.resolvers),
+                forwarder: RwLock::new(Arc::new(Forwarder::new(config.resolvers, Settings::default()))),
                 questions: Arc::new(Semaphore::new(QUESTIONS)),
             }),
+        }
+    }
+
+    /// Goes by `settings` from now on.
+    pub fn configure(&self, settings: Settings) {
+        let mut forwarder = self.shared.forwarder.write();
+        if forwarder.settings != settings {
+            *forwarder = Arc::new(Forwarder::new(forwarder.resolvers.clone(), settings));
         }
     }
 
@@ -137,77 +150,81 @@ impl Dns {
             }
             _ => return encode(&request, failure(&request, ResponseCode::NotImp), over_tcp),
         };
-        if question.query_class() != DNSClass::IN {
+        if question.query_class() != DNSClass::IN
+            || matches!(question.query_type(), RecordType::AXFR | RecordType::IXFR)
+        {
             return encode(&request, failure(&request, ResponseCode::Refused), over_tcp);
         }
-        let (answer, soa) = {
-            let zone = self.shared.zone.read();
-            (zone.answer(question.name(), question.query_type()), zone.soa())
+        if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
+            return encode(&request, failure(&request, ResponseCode::BADVERS), over_tcp);
+        }
+        let question = Question {
+            name: question.name().clone(),
+            kind: question.query_type(),
+            dnssec_ok: request.edns.as_ref().map(|edns| edns.flags().dnssec_ok),
+            checking_disabled: request.metadata.checking_disabled,
         };
-        if answer == Answer::NotOurs {
-            return match self.shared.forwarder.ask(bytes, over_tcp).await {
-                Some(answer) => Some(answer),
-                None => encode(&request, failure(&request, ResponseCode::ServFail), over_tcp),
-            };
-        }
-        if !self.is_complete() {
-            // "No such name" would be kept by the client; this makes it ask again.
-            return encode(&request, failure(&request, ResponseCode::ServFail), over_tcp);
-        }
         let mut response = failure(&request, ResponseCode::NoError);
-        response.metadata.authoritative = true;
-        match answer {
-            Answer::NotOurs => {}
-            Answer::NoSuchName => {
-                response.metadata.response_code = ResponseCode::NXDomain;
-                response.add_authority(soa);
-            }
-            Answer::NoData => {
-                response.add_authority(soa);
-            }
-            Answer::Records { mut answers, additionals } => {
-                // Clients take the first; let that be another one each time.
-                answers.shuffle(&mut rand::rng());
-                response.add_answers(answers);
-                response.add_additionals(additionals);
-            }
-            Answer::Alias { cname, target } => {
-                response.add_answer(*cname);
-                if matches!(question.query_type(), RecordType::A | RecordType::AAAA) {
-                    self.follow(&mut response, target, question.query_type()).await;
-                }
-            }
-        }
+        response.metadata.response_code = self.resolve(question, &mut response).await;
         encode(&request, response, over_tcp)
     }
 
-    /// Adds what an alias stands for: stub resolvers do not ask again.
-    async fn follow(&self, response: &mut Message, mut target: Name, wanted: RecordType) {
-        for _ in 0..ALIAS_DEPTH {
-            let answer = self.shared.zone.read().answer(&target, wanted);
+    /// Fills `response` and returns its code. Aliases are followed, since stub resolvers do not ask again.
+    async fn resolve(&self, mut question: Question, response: &mut Message) -> ResponseCode {
+        let forwarder = self.shared.forwarder.read().clone();
+        let settings = &forwarder.settings;
+        let timed = |mut record: Record| {
+            record.ttl = settings.ttl_seconds;
+            record
+        };
+        for depth in 0..ALIAS_DEPTH {
+            // An ExternalName exists whatever becomes of its target, as with CoreDNS.
+            let unless_alias = |code| if depth == 0 { code } else { ResponseCode::NoError };
+            let complete = self.is_complete();
+            let answer = match settings.hosts.get(&question.name) {
+                Some(addresses) => zone::addresses(&question.name, addresses.iter().copied(), question.kind),
+                None => self.shared.zone.read().answer(&question.name, question.kind),
+            };
+            response.metadata.authoritative |= answer != Answer::NotOurs;
             match answer {
-                Answer::Records { answers, .. } => {
-                    response.add_answers(answers);
-                    return;
-                }
-                Answer::Alias { cname, target: next } => {
-                    response.add_answer(*cname);
-                    target = next;
-                }
-                Answer::NoSuchName | Answer::NoData => return,
                 Answer::NotOurs => {
-                    let mut query = Message::new(0, MessageType::Query, OpCode::Query);
-                    query.metadata.recursion_desired = true;
-                    query.add_query(Query::query(target, wanted));
-                    let Ok(bytes) = query.to_vec() else { return };
-                    let Some(answer) = self.shared.forwarder.ask(&bytes, false).await else { return };
-                    if let Ok(answer) = Message::from_vec(&answer) {
-                        response.add_answers(answer.answers);
+                    let Some(answer) = forwarder.ask(question).await else {
+                        return unless_alias(ResponseCode::ServFail);
+                    };
+                    response.metadata.truncation = answer.metadata.truncation;
+                    response.metadata.authentic_data = depth == 0 && answer.metadata.authentic_data;
+                    response.answers.extend(answer.answers);
+                    (response.authorities, response.additionals) = (answer.authorities, answer.additionals);
+                    return unless_alias(answer.metadata.response_code);
+                }
+                // "No such name" would be kept by the client; this makes it ask again.
+                _ if !complete => return ResponseCode::ServFail,
+                Answer::NoSuchName | Answer::NoData => {
+                    response.add_authority(timed(self.shared.zone.read().soa()));
+                    return unless_alias(if answer == Answer::NoData {
+                        ResponseCode::NoError
+                    } else {
+                        ResponseCode::NXDomain
+                    });
+                }
+                Answer::Records { mut answers, additionals } => {
+                    // Clients take the first; let that be another one each time.
+                    answers.shuffle(&mut rand::rng());
+                    response.add_answers(answers.into_iter().map(timed));
+                    response.add_additionals(additionals.into_iter().map(timed));
+                    return ResponseCode::NoError;
+                }
+                Answer::Alias { cname, target } => {
+                    response.add_answer(timed(*cname));
+                    if matches!(question.kind, RecordType::CNAME | RecordType::ANY) {
+                        return ResponseCode::NoError;
                     }
-                    return;
+                    question.name = target;
                 }
             }
         }
+        response.answers.clear();
+        ResponseCode::ServFail
     }
 }
 
@@ -299,8 +316,8 @@ async fn serve_connection(dns: &Dns, mut stream: TcpStream) -> io::Result<()> {
         let question = tokio::time::timeout(IDLE, read).await.map_err(|_| io::ErrorKind::TimedOut)??;
         let Some(answer) = dns.respond(&question, true).await else { return Ok(()) };
         let len = u16::try_from(answer.len()).map_err(|_| io::ErrorKind::InvalidData)?;
-        let write = stream.write_all(&[&len.to_be_bytes()[..], &answer].concat()).await;
-        write?;
+        let framed = [&len.to_be_bytes()[..], &answer].concat();
+        tokio::time::timeout(IDLE, stream.write_all(&framed)).await??;
     }
 }
 
@@ -311,33 +328,35 @@ fn failure(request: &Message, code: ResponseCode) -> Message {
     response.metadata.recursion_available = true;
     response.metadata.response_code = code;
     response.add_queries(request.queries.iter().cloned());
-    if request.edns.is_some() {
+    if let Some(asked) = &request.edns {
         let mut edns = Edns::new();
-        edns.set_max_payload(EDNS_UDP_BYTES);
+        edns.set_max_payload(EDNS_UDP_BYTES).set_dnssec_ok(asked.flags().dnssec_ok);
         response.set_edns(edns);
     }
     response
 }
 
-fn encode(request: &Message, response: Message, over_tcp: bool) -> Option<Vec<u8>> {
+fn encode(request: &Message, mut response: Message, over_tcp: bool) -> Option<Vec<u8>> {
     let limit = match (&request.edns, over_tcp) {
         (_, true) => usize::from(u16::MAX),
         (None, false) => PLAIN_UDP_BYTES,
         (Some(edns), false) => usize::from(edns.max_payload().min(EDNS_UDP_BYTES)).max(PLAIN_UDP_BYTES),
     };
-    let bytes = response.to_vec().ok()?;
-    if bytes.len() <= limit {
-        return Some(bytes);
+    loop {
+        let bytes = response.to_vec().ok()?;
+        if bytes.len() <= limit {
+            return Some(bytes);
+        }
+        // Additional records are a courtesy; without them it may fit.
+        if !std::mem::take(&mut response.additionals).is_empty() {
+            continue;
+        }
+        if response.answers.is_empty() && response.authorities.is_empty() {
+            return None;
+        }
+        // What fits stays, for clients that never ask again over TCP (musl before 1.2.4).
+        response.metadata.truncation = true;
+        response.authorities.clear();
+        response.answers.truncate((response.answers.len() * 7 / 8).min(limit / ADDRESS_RECORD_BYTES));
     }
-    // Additional records are a courtesy; without them it may fit.
-    let mut shorter = response;
-    shorter.additionals.retain(|record| matches!(record.data, RData::OPT(_)));
-    let bytes = shorter.to_vec().ok()?;
-    if bytes.len() <= limit {
-        return Some(bytes);
-    }
-    shorter.answers.clear();
-    shorter.authorities.clear();
-    shorter.metadata.truncation = true;
-    shorter.to_vec().ok()
 }

@@ -1,4 +1,4 @@
-//! The cluster's names.
+//! The cluster's names, after <https://github.com/kubernetes/dns/blob/master/docs/specification.md>.
 //!
 //! One entry per Service, compiled when the Service or a slice of it changes; a question is then a lookup
 //! or two. Labels are compared in lower case, as DNS wants it.
@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::Subnet;
 
-/// How long clients may keep an answer. Short, because asking again costs them a packet to their own node.
+/// How long clients may keep a denial at most; records too, unless the settings say otherwise.
 const TTL_SECONDS: u32 = 5;
 
 /// The version of the DNS specification that is implemented.
@@ -190,8 +190,8 @@ impl Zone {
                 RecordType::TXT => records(question, [RData::TXT(TXT::new(vec![SPECIFICATION.to_owned()]))]),
                 _ => Answer::NoData,
             },
-            ["svc"] | ["pod"] => Answer::NoData,
-            [namespace, "svc" | "pod"] => self.exists(self.namespaces.contains_key(*namespace)),
+            ["svc" | "pod"] | [_, "pod"] => Answer::NoData,
+            [namespace, "svc"] => self.exists(self.namespaces.contains_key(*namespace)),
             [dashed, _namespace, "pod"] => match undashed(dashed) {
                 Some(address) => addresses(question, [address], wanted),
                 None => Answer::NoSuchName,
@@ -245,6 +245,8 @@ impl Zone {
             return Answer::Alias { cname, target };
         }
         match rest {
+            // Headless, and nobody is ready (section 2.4.1).
+            _ if entry.addresses.is_empty() => Answer::NoSuchName,
             [] if wanted == RecordType::SRV => self.srv(question, key, entry, |_| true),
             [] => addresses(question, entry.addresses.iter().copied(), wanted),
             [port, protocol] if port.starts_with('_') && protocol.starts_with('_') => {
@@ -275,10 +277,10 @@ impl Zone {
         let service = format!("{}.{}.svc", key.1, key.0);
         let mut answers = Vec::new();
         let mut additionals = Vec::new();
+        let mut mentioned = HashSet::new();
         let mut mention = |target: &Name, address: IpAddr| {
-            let record = Record::from_rdata(target.clone(), TTL_SECONDS, data_of(address));
-            if !additionals.contains(&record) {
-                additionals.push(record);
+            if mentioned.insert((target.clone(), address)) {
+                additionals.push(Record::from_rdata(target.clone(), TTL_SECONDS, data_of(address)));
             }
         };
         for (port, hosts) in entry.services.iter().filter(|(port, _)| wants(port)) {
@@ -371,7 +373,10 @@ impl Entry {
             for (host, address) in &slice.endpoints {
                 endpoints.insert(*address);
                 entry.hosts.entry(host.clone()).or_default().insert(*address);
-                entry.reverse.push((*address, format!("{host}.{path}")));
+                // Members of a StatefulSet look their own name up, and must not find an ordinary Service's.
+                if headless {
+                    entry.reverse.push((*address, format!("{host}.{path}")));
+                }
                 for port in &slice.ports {
                     behind.entry(port.clone()).or_default().insert(host.clone());
                 }
@@ -449,7 +454,11 @@ fn service_of(slice: &EndpointSlice) -> Option<Key> {
     key_of(slice.metadata.namespace.as_deref(), Some(service))
 }
 
-fn addresses(question: &Name, all: impl IntoIterator<Item = IpAddr>, wanted: RecordType) -> Answer {
+pub(crate) fn addresses(
+    question: &Name,
+    all: impl IntoIterator<Item = IpAddr>,
+    wanted: RecordType,
+) -> Answer {
     let fits = |address: &IpAddr| match wanted {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),

@@ -6,7 +6,7 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::{Name, Record, RecordType};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use node_dns::{Dns, DnsConfig};
+use node_dns::{Dns, DnsConfig, Settings};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -51,8 +51,12 @@ fn fill(dns: &Dns) {
 
 /// A server on loopback, told where the rest of the world is.
 async fn start(resolvers: Vec<SocketAddr>) -> (Dns, SocketAddr) {
+    start_for("cluster.local", resolvers).await
+}
+
+async fn start_for(domain: &str, resolvers: Vec<SocketAddr>) -> (Dns, SocketAddr) {
     let ranges = vec!["10.96.0.0/16".parse().unwrap(), "10.244.0.0/16".parse().unwrap()];
-    let dns = Dns::new(DnsConfig { domain: "cluster.local".to_owned(), ranges, resolvers });
+    let dns = Dns::new(DnsConfig { domain: domain.to_owned(), ranges, resolvers });
     // The port that UDP was given may be somebody's over TCP.
     let bound = loop {
         match dns.bind("127.0.0.1:0".parse().unwrap()).await {
@@ -138,7 +142,7 @@ async fn the_specification_row_by_row() {
             SRV,
             "NOERROR | 0 50 8080 10-244-1-3.db.shop.svc.cluster.local. | 0 50 8080 db-0.db.shop.svc.cluster.local.",
         ),
-        ("idle.shop.svc.cluster.local.", A, "NOERROR"),
+        ("idle.shop.svc.cluster.local.", A, "NXDOMAIN"),
         // What is not there.
         ("none.shop.svc.cluster.local.", A, "NXDOMAIN"),
         ("web.none.svc.cluster.local.", A, "NXDOMAIN"),
@@ -164,6 +168,7 @@ async fn the_specification_row_by_row() {
         ("5.0.96.10.in-addr.arpa.", PTR, "NOERROR | web.shop.svc.cluster.local."),
         ("2.1.244.10.in-addr.arpa.", PTR, "NOERROR | db-0.db.shop.svc.cluster.local."),
         ("2.1.244.10.in-addr.arpa.", A, "NOERROR"),
+        ("9.1.244.10.in-addr.arpa.", PTR, "NXDOMAIN"),
         ("200.0.96.10.in-addr.arpa.", PTR, "NXDOMAIN"),
         (
             "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa.",
@@ -217,9 +222,12 @@ async fn changes_show_at_once_and_nothing_is_denied_too_early() {
     assert_eq!(say(&over_udp(server, &web).await), "NXDOMAIN");
     let db = query("db.shop.svc.cluster.local.", RecordType::A);
     dns.slices_complete(&Default::default());
-    assert_eq!(say(&over_udp(server, &db).await), "NOERROR");
-    dns.services_complete(&Default::default());
     assert_eq!(say(&over_udp(server, &db).await), "NXDOMAIN");
+    dns.services_complete(&Default::default());
+    assert_eq!(
+        say(&over_udp(server, &query("dual.shop.svc.cluster.local.", RecordType::A)).await),
+        "NXDOMAIN"
+    );
 }
 
 #[tokio::test]
@@ -230,7 +238,7 @@ async fn long_answers_are_cut_over_udp_and_whole_over_tcp() {
     dns.slice(&slice("idle", many.into()));
     let mut question = query("idle.shop.svc.cluster.local.", RecordType::A);
     let cut = over_udp(server, &question).await;
-    assert!(cut.metadata.truncation && cut.answers.is_empty());
+    assert!(cut.metadata.truncation && (20..30).contains(&cut.answers.len()));
     assert_eq!(over_tcp(server, &question).await.answers.len(), 200);
 
     let some: Vec<Value> = (0..50).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect();
@@ -316,4 +324,64 @@ async fn rubbish_gets_an_error_or_nothing() {
     let mut update = query("web.shop.svc.cluster.local.", RecordType::A);
     update.metadata.op_code = OpCode::Status;
     assert_eq!(over_udp(server, &update).await.metadata.response_code, ResponseCode::NotImp);
+}
+
+/// A server for the domain `domain`, with the names of [`fill`].
+async fn resolver(domain: &str) -> (Dns, SocketAddr) {
+    let (dns, address) = start_for(domain, Vec::new()).await;
+    fill(&dns);
+    (dns, address)
+}
+
+fn settings(data: Value) -> Result<Settings, String> {
+    Settings::parse(&serde_json::from_value(data).unwrap(), [10, 96, 0, 10].into())
+}
+
+#[tokio::test]
+async fn settings_say_who_is_asked_and_for_how_long_answers_hold() {
+    let (dns, server) = resolver("cluster.local").await;
+    let ((world, upstream), (_, corp), (_, lab)) =
+        (resolver("org").await, resolver("corp").await, resolver("lab.corp").await);
+    world.configure(settings(json!({"ttl": "600"})).unwrap());
+    let mut data = json!({
+        // The first knows nothing of the world, and fails.
+        "upstreamNameservers": json!([corp, upstream]).to_string(),
+        "stubDomains": json!({"corp": [corp], "Lab.corp.": [lab]}).to_string(),
+        "hosts": "# ours\n192.0.2.7 www.example.org registry.example", "ttl": "17", "cache": "600",
+    });
+    dns.configure(settings(data.clone()).unwrap());
+    let ask = async |name| over_tcp(server, &query(name, RecordType::A)).await;
+    for (name, said) in [
+        ("web.shop.svc.org.", "NOERROR | 10.96.0.5"),
+        ("none.org.", "NXDOMAIN"),
+        ("web.shop.svc.corp.", "NOERROR | 10.96.0.5"),
+        ("web.shop.svc.lab.corp.", "NOERROR | 10.96.0.5"),
+        ("registry.example.", "NOERROR | 192.0.2.7"),
+        ("out.shop.svc.cluster.local.", "NOERROR | 192.0.2.7 | Www.Example.org."),
+    ] {
+        assert_eq!(say(&ask(name).await), said, "{name}");
+    }
+    assert_eq!(ask("web.shop.svc.cluster.local.").await.answers[0].ttl, 17);
+    world
+        .slice(&slice("idle", (0..200).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect()));
+    assert_eq!(ask("idle.shop.svc.org.").await.answers.len(), 200, "what UDP cuts is fetched over TCP");
+
+    world.service_gone("shop", "web");
+    assert_eq!(say(&ask("web.shop.svc.org.").await), "NOERROR | 10.96.0.5");
+    data["cache"] = json!("0");
+    dns.configure(settings(data).unwrap());
+    assert_eq!(say(&ask("web.shop.svc.org.").await), "NXDOMAIN");
+}
+
+#[test]
+fn wrong_settings_are_named() {
+    for (key, text, why) in [
+        ("upstreamNameservers", r#"["10.96.0.10"]"#, "10.96.0.10 is the cluster's DNS itself"),
+        ("stubDomains", r#"{"a": ["b"]}"#, r#""b" is not an address"#),
+        ("hosts", "name 192.0.2.1", r#""name" is not an address"#),
+        ("ttl", "4000", "not a number from 0 to 3600"),
+        ("Corefile", ".:53", "not one of upstreamNameservers, stubDomains, hosts, ttl, cache"),
+    ] {
+        assert_eq!(settings(json!({key: text})), Err(format!("{key}: {why}")));
+    }
 }
