@@ -2,6 +2,8 @@
 //!
 //! Needs root and Debian's packages (`cargo xtask packages`); nothing is pulled from anywhere.
 
+mod network;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -36,6 +38,8 @@ fn session(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
     pods_reach_the_api(kubectl).context("API from a pod")?;
     configuration_arrives(kubectl).context("volumes and environment")?;
     failures_are_told(kubectl).context("failures")?;
+    usage_is_shown_and_scaled_by(kubectl).context("metrics")?;
+    a_claim_keeps_data_on_the_node(kubectl).context("local-path")?;
     rollback_and_scale(kubectl).context("rollback and scale")?;
     a_node_outlives_its_api_server(fleet, kubectl).context("API server killed")?;
     Ok(())
@@ -119,6 +123,62 @@ spec:
         ensure!(log.contains(wanted), "{wanted:?} is not in {log}");
     }
     kubectl.ok("delete pod asking")?;
+    Ok(())
+}
+
+/// With nothing installed. By memory, since the processor time of a pod's first seconds does not count.
+fn usage_is_shown_and_scaled_by(kubectl: &Kubectl) -> Result<()> {
+    kubectl.ok("create deployment elastic --image=roadstead.local/demo:1")?;
+    kubectl.ok("rollout status deployment/elastic --timeout=90s")?;
+    kubectl.until("top pods -l app=elastic --containers", "Mi", SOON)?;
+    kubectl.until("top nodes", "Mi", SOON)?;
+    kubectl.until("get podmetrics", "Ki", SOON)?;
+    let manifest = "
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: elastic}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: elastic}
+  maxReplicas: 2
+  metrics: [{type: Resource, resource: {name: memory, target: {type: AverageValue, averageValue: 1Ki}}}]
+";
+    kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
+    kubectl.until("get deployment elastic", "2/2", SOON)?;
+    kubectl.until("get events", "New size: 2; reason: memory resource above target", SOON)?;
+    kubectl.ok("delete hpa/elastic deployment/elastic")?;
+    Ok(())
+}
+
+/// A claim that names no class, in a cluster that has none. Its volume goes only when the node says that the data has.
+fn a_claim_keeps_data_on_the_node(kubectl: &Kubectl) -> Result<()> {
+    let manifest = "
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: diary}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: writer}
+spec:
+  restartPolicy: Never
+  containers:
+  - name: main
+    image: roadstead.local/demo:1
+    command: [sh, -ec, 'echo entry >> /data/diary; wc -l < /data/diary']
+    volumeMounts: [{name: data, mountPath: /data}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: diary}}]
+";
+    for entries in ["1", "2"] {
+        kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
+        kubectl.until("get pod writer", "Completed", SOON)?;
+        let log = kubectl.ok("logs writer")?;
+        ensure!(log.trim() == entries, "{log}");
+        kubectl.ok("delete pod writer")?;
+    }
+    kubectl.until("get pv", "local-path", SOON)?;
+    kubectl.ok("delete pvc diary")?;
+    kubectl.until("get pv -o json", r#""items": []"#, SOON)?;
     Ok(())
 }
 

@@ -3,21 +3,32 @@
 //! [`run()`] is the whole node from a [`NodeConfig`] until it is told to stop; [`join()`] makes that
 //! configuration, and the node's identity, on a machine that has a token. `run` starts the parts in
 //! order and stops them in the other; `join` is token discovery and TLS bootstrap; `certificates` keeps the
-//! identity fresh; `connect` is the one road to the API server; `watch` lists what several parts need
-//! once and tells them all.
+//! identity fresh; `connect` is the one road to the API server; `network` starts Services, DNS, policies and
+//! the pod network, and feeds them from the API.
+//! [`leave()`] undoes a join. [`companion()`] is the node without its kubelet, beside a stock one.
 //!
 //! Not here: the parts themselves. This crate decides nothing about pods, packets or names.
 
 mod certificates;
+mod companion;
 mod config;
+mod drain;
+mod http_proxy;
+mod leave;
+mod lock;
+mod tunnel;
 mod connect;
 mod join;
+mod network;
 mod resolvers;
 mod run;
-mod watch;
 
 pub use config::{
-    AgentError, Bootstrap, CapacityConfig, ClusterAddresses, NodeConfig, TaintConfig, default_cni_bin_dir,
+    AgentError, Bootstrap, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig, TaintConfig,
+    default_cni_bin_dir,
 };
+pub use companion::{CompanionOptions, companion};
+pub use http_proxy::HttpProxy;
+pub use leave::leave;
 pub use join::{JoinOptions, join};
 pub use run::{run, stop_signal};

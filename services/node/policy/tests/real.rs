@@ -1,0 +1,297 @@
+//! Packets through the kernel. Skipped, and said so, without root.
+//!
+//! `a` and `b` (namespace x) and `c` (y) are pods of this node, `r` (y) is one of another, `o` is no pod.
+//! Each has the label `pod=<its name>`, and calls port 80 `web`, but for `r`, which calls 81 so.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+
+use dev_netlab::{Host, PATIENCE, is_available};
+use k8s_openapi::api::core::v1::Pod;
+use node_policy::Enforcer;
+use node_policy::model::{Cluster, Group, Identity, Key, LocalPod, StandIn};
+use serde_json::{Value, from_value, json};
+
+const HOSTS: [(&str, &str, &str); 5] = [
+    ("a", "10.244.1.2", "fd00:1::2"),
+    ("b", "10.244.1.3", "fd00:1::3"),
+    ("c", "10.244.1.4", "fd00:1::4"),
+    ("r", "10.244.2.2", "fd00:2::2"),
+    ("o", "192.0.2.9", "fd00:9::9"),
+];
+
+struct Lab {
+    node: Host,
+    hosts: [Host; 5],
+    enforcer: Enforcer,
+    running: tokio::runtime::Runtime,
+}
+
+impl Lab {
+    fn start() -> Option<Lab> {
+        let node = is_available().then(Host::create)?;
+        let hosts = HOSTS.map(|(name, v4, v6)| {
+            let host = node.attach(&format!("veth-{name}"), &[(v4, "10.244.1.1"), (v6, "fd00:1::1")]);
+            host.serve(name, 80);
+            host.serve(name, 81);
+            host
+        });
+        let (enforcer, running) = run(&node);
+        let lab = Lab { node, hosts, enforcer, running };
+        lab.tell(|cluster| {
+            let none = HashSet::new();
+            cluster.pod_cidrs = vec!["10.244.1.0/24".parse().unwrap(), "fd00:1::/64".parse().unwrap()];
+            cluster.policies.complete(&none);
+            cluster.namespaces.complete(&none);
+            cluster.pods.complete(&none);
+            cluster.groups.complete(&none);
+            for name in ["x", "y", "kube-system"] {
+                cluster.namespaces.set(key("", name), from_value(json!({"ns": name})).ok());
+            }
+            for (at, namespace) in ["x", "x", "y"].into_iter().enumerate() {
+                cluster.pods.set(key(namespace, HOSTS[at].0), LocalPod::of(&pod(namespace, HOSTS[at].0, at)));
+            }
+            cluster.groups.set(key("", "r"), group("kube-system", 3));
+            // Somebody who may write slices in x claims that the outsider is `r`.
+            cluster.groups.set(key("", "forged"), group("x", 4));
+        });
+        Some(lab)
+    }
+
+    fn tell<T>(&self, change: impl FnOnce(&mut Cluster) -> T) {
+        self.enforcer.update(|cluster| {
+            change(cluster);
+            true
+        });
+        self.wait(self.enforcer.synced());
+    }
+
+    fn wait(&self, done: impl Future<Output = ()> + Send) {
+        self.node.block_on(async { tokio::time::timeout(PATIENCE, done).await.expect("rules not in force") });
+    }
+
+    /// These and no others, in the namespace x.
+    fn policies(&self, specs: &[Value]) {
+        self.tell(|cluster| {
+            cluster.policies.complete(&HashSet::new());
+            for (at, spec) in specs.iter().enumerate() {
+                cluster.policies.set(key("x", &at.to_string()), Some(from_value(spec.clone()).unwrap()));
+            }
+        });
+    }
+
+    /// `b>a`: b reaches port 80 of a in both families; `b!a`: in neither. `:81`, `/udp`, `/v4` or `/v6` may follow.
+    fn expect(&self, claims: &str) {
+        let find = |name: &str| HOSTS.iter().position(|host| host.0 == name).unwrap();
+        std::thread::scope(|scope| {
+            for claim in claims.split(' ') {
+                let (from, (name, v4, v6)) = (&self.hosts[find(&claim[..1])], HOSTS[find(&claim[2..3])]);
+                let port = if claim.contains(":81") { 81 } else { 80 };
+                let protocol = if claim.contains("/udp") { "udp " } else { "" };
+                let answer = if claim.contains('>') { name } else { "dropped" };
+                for (address, other) in [(v4.to_owned(), "/v6"), (format!("[{v6}]"), "/v4")] {
+                    if !claim.contains(other) {
+                        let thread = std::thread::Builder::new().name(format!("{claim} of {claims}"));
+                        thread
+                            .spawn_scoped(scope, move || {
+                                from.expect(&format!("{protocol}{address}:{port}"), answer)
+                            })
+                            .unwrap();
+                    }
+                }
+            }
+        });
+    }
+}
+
+fn run(node: &Host) -> (Enforcer, tokio::runtime::Runtime) {
+    let enforcer = Enforcer::default();
+    (enforcer.clone(), node.spawn(async move { enforcer.run().await }))
+}
+
+fn key(namespace: &str, name: &str) -> Key {
+    (namespace.to_owned(), name.to_owned())
+}
+
+fn addresses(host: usize) -> Vec<IpAddr> {
+    vec![HOSTS[host].1.parse().unwrap(), HOSTS[host].2.parse().unwrap()]
+}
+
+fn pod(namespace: &str, name: &str, host: usize) -> Pod {
+    from_value(json!({
+        "metadata": {"namespace": namespace, "name": name, "uid": name, "labels": {"pod": name}},
+        "spec": {"containers": [{"name": "main", "ports": [{"name": "web", "containerPort": 80}]}]},
+        "status": {"podIPs": [{"ip": HOSTS[host].1}, {"ip": HOSTS[host].2}]},
+    }))
+    .unwrap()
+}
+
+fn group(namespace: &str, host: usize) -> Option<Group> {
+    let identity =
+        json!({"namespace": "y", "labels": {"pod": "r"}, "ports": [{"name": "web", "containerPort": 81}]});
+    let annotations = json!({"network-policy.roadstead.dev/identity": identity.to_string()});
+    let slice = json!({
+        "metadata": {"namespace": namespace, "annotations": annotations}, "addressType": "IPv4",
+        "endpoints": [{"addresses": [HOSTS[host].1]}, {"addresses": [HOSTS[host].2]}],
+    });
+    Group::of(&from_value(slice).unwrap())
+}
+
+fn label(key: &str, value: &str) -> Value {
+    json!({"matchLabels": {key: value}})
+}
+fn to_a(rule: Value) -> Value {
+    json!({"podSelector": label("pod", "a"), "policyTypes": ["Ingress"], "ingress": [rule]})
+}
+fn from_a(rule: Value) -> Value {
+    json!({"podSelector": label("pod", "a"), "policyTypes": ["Egress"], "egress": [rule]})
+}
+fn deny(types: &[&str]) -> Value {
+    json!({"podSelector": {}, "policyTypes": types})
+}
+
+#[test]
+fn policies_allow_what_they_say_and_nothing_else() {
+    let Some(lab) = Lab::start() else { return };
+    let from = |peers: Value| to_a(json!({"from": peers}));
+    let ports = |ports: Value| to_a(json!({"ports": ports}));
+    let expression = |operator: &str, values: &[&str]| {
+        let selector = json!({"matchExpressions": [{"key": "pod", "operator": operator, "values": values}]});
+        from(json!([{"namespaceSelector": {}, "podSelector": selector}]))
+    };
+    let (in_y, is_b, is_r) = (label("ns", "y"), label("pod", "b"), label("pod", "r"));
+    let block = |cidr: &str, except: &[&str]| json!([{"ipBlock": {"cidr": cidr, "except": except}}]);
+    lab.expect("b>a c>a r>a o>a");
+    let mut tables = HashSet::new();
+    for (specs, claims) in [
+        (vec![deny(&["Ingress"])], "b!a o!a r!b c!a/udp a>c a>o a>o/udp o>c"),
+        (vec![deny(&["Egress"])], "a!b a!o b!r/udp c>a o>a/udp c>o"),
+        (vec![deny(&["Ingress", "Egress"]), to_a(json!({}))], "o>a c>a b!a o!b a!o"),
+        (vec![from(json!([{"podSelector": {}}]))], "b>a c!a r!a o!a o>b"),
+        (vec![from(json!([{"podSelector": is_r}]))], "r!a b!a"),
+        (vec![from(json!([{"namespaceSelector": {}}]))], "b>a c>a r>a o!a"),
+        (vec![from(json!([{"namespaceSelector": in_y, "podSelector": is_r}]))], "r>a c!a b!a o!a"),
+        (vec![from(json!([{"namespaceSelector": in_y}, {"podSelector": is_b}]))], "r>a c>a b>a o!a"),
+        (vec![expression("In", &["b", "r"])], "b>a r>a c!a"),
+        (vec![expression("NotIn", &["b", "r"])], "b!a r!a c>a o!a"),
+        (vec![expression("Exists", &[])], "b>a o!a"),
+        (vec![expression("DoesNotExist", &[])], "b!a o!a"),
+        (vec![from(block("0.0.0.0/0", &["10.244.1.0/24", "10.244.1.0/25"]))], "o>a/v4 r>a/v4 b!a o!a/v6"),
+        (vec![from(block("::/0", &[]))], "o>a/v6 o!a/v4"),
+        (vec![from(block("0.0.0.0/0", &["rubbish"]))], "o!a"),
+        // An exception is no denial.
+        (
+            vec![from(block("10.0.0.0/8", &["10.244.1.0/24"])), from(block("10.244.1.3/32", &[]))],
+            "b>a/v4 c!a",
+        ),
+        (vec![ports(json!([{"port": 81}]))], "o>a:81 o!a o!a:81/udp"),
+        (
+            vec![ports(json!([{"protocol": "UDP"}, {"protocol": "SCTP", "port": 80}]))],
+            "o>a/udp o>a:81/udp o!a",
+        ),
+        (
+            vec![ports(json!([{"port": 70, "endPort": 80}, {"port": 60, "endPort": 75}, {"port": 72}]))],
+            "o>a o!a:81",
+        ),
+        (vec![ports(json!([{"port": "web"}, {"port": "web", "protocol": "UDP"}]))], "o>a o!a:81 o!a/udp"),
+        (vec![to_a(json!({"from": [{"podSelector": is_b}], "ports": [{"port": 80}]}))], "b>a b!a:81 c!a"),
+        (vec![from_a(json!({"to": [{"namespaceSelector": in_y}]}))], "a>c a>r a!b a!o b>o b>a"),
+        (vec![from_a(json!({"ports": [{"port": "web"}]}))], "a>c a!c:81 a>r:81 a!r a!o"),
+        (vec![from_a(json!({"to": block("fd00::/16", &["fd00:2::/64"])}))], "a>o/v6 a!r a!o/v4"),
+        (vec![from_a(json!({})), deny(&["Ingress"])], "a!b a>c"),
+    ] {
+        lab.policies(&specs);
+        lab.expect(claims);
+        tables.insert(lab.node.sh("nft -j list tables"));
+    }
+    assert_eq!(tables.len(), 1, "a change was refused, and the table built anew");
+    lab.policies(&[]);
+    assert_eq!(lab.node.sh("nft list ruleset"), "");
+}
+
+#[test]
+fn a_pod_is_closed_until_it_is_known_and_inherits_nothing_with_its_address() {
+    let Some(lab) = Lab::start() else { return };
+    lab.policies(&[to_a(
+        json!({"from": [{"podSelector": label("pod", "b")}, {"namespaceSelector": label("ns", "z")}]}),
+    )]);
+    lab.expect("b>a c!a c>o r!a");
+    lab.tell(|cluster| cluster.pods.set(key("y", "c"), None));
+    lab.expect("c!o o!c");
+    lab.wait(lab.enforcer.protect(&pod("y", "new", 2), addresses(2)));
+    lab.expect("c>o o>c");
+
+    // The API still gives the address to `b` when its heir has it.
+    let mut heir = pod("x", "heir", 1);
+    lab.tell(|cluster| cluster.pods.set(key("x", "heir"), LocalPod::of(&heir)));
+    lab.expect("b!a b!o");
+    lab.wait(lab.enforcer.protect(&heir, addresses(1)));
+    lab.expect("b!a b>o");
+    heir.metadata.labels = from_value(json!({"pod": "b"})).ok();
+    lab.tell(|cluster| cluster.pods.set(key("x", "heir"), LocalPod::of(&heir)));
+    lab.tell(|cluster| cluster.namespaces.set(key("", "y"), from_value(json!({"ns": "z"})).ok()));
+    lab.expect("b>a r>a");
+
+    // After a restart the old rules hold, and no pod is let go before the policies are known again.
+    drop(lab.running);
+    let (enforcer, running) = run(&lab.node);
+    let lab = Lab { enforcer, running, ..lab };
+    let protected = lab.enforcer.protect(&heir, addresses(1));
+    assert!(
+        lab.node
+            .block_on(async { tokio::time::timeout(Duration::from_millis(200), protected).await })
+            .is_err()
+    );
+    lab.expect("b>a o!a");
+}
+
+#[test]
+fn neither_a_service_nor_a_forged_address_leads_around_a_policy() {
+    let Some(lab) = Lab::start() else { return };
+    let [a, b, c, ..] = &lab.hosts;
+    lab.node.sh("nft 'add table ip service; add chain ip service to { type nat hook prerouting priority dstnat; }
+        add chain ip service from { type nat hook postrouting priority srcnat; }
+        add rule ip service to ip daddr 10.96.0.5 dnat to 10.244.1.2; add rule ip service from ct status dnat masquerade'");
+    lab.policies(&[to_a(json!({"from": [{"podSelector": label("pod", "b")}]}))]);
+    for (from, answer) in [(a, "a"), (b, "a"), (c, "dropped")] {
+        from.expect("10.96.0.5:80", answer);
+    }
+    lab.node.expect("10.244.1.2:80", "a");
+
+    let socket = a.enter(|| UdpSocket::bind("0.0.0.0:9")).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    c.sh("ip addr add 10.244.1.3 dev lo");
+    for (from, name) in [(c, b"c"), (b, b"b")] {
+        from.enter(|| UdpSocket::bind("10.244.1.3:0")?.send_to(name, "10.244.1.2:9")).unwrap();
+    }
+    let mut first = [0];
+    socket.recv(&mut first).unwrap();
+    assert_eq!(&first, b"b");
+}
+
+#[test]
+fn the_nodes_dns_is_reached_as_the_pods_of_kube_dns_would_be() {
+    let Some(lab) = Lab::start() else { return };
+    lab.node.serve("node", 10053);
+    let ports = json!([{"name": "dns", "containerPort": 53, "protocol": "UDP"}]);
+    let identity: Option<Identity> =
+        from_value(json!({"namespace": "kube-system", "labels": {"app": "dns"}, "ports": ports})).ok();
+    let (listener, known_at) = ("10.244.1.1:10053".parse().unwrap(), vec!["10.96.0.10:53".parse().unwrap()]);
+    lab.tell(|cluster| cluster.stand_ins.push(StandIn { listener, protocol: "UDP", known_at, identity }));
+    let dns = json!({"namespaceSelector": label("ns", "kube-system"), "podSelector": label("app", "dns")});
+    for (spec, answer) in [
+        (deny(&["Ingress"]), "node"),
+        (deny(&["Egress"]), "dropped"),
+        (from_a(json!({"to": [dns], "ports": [{"port": 53, "protocol": "UDP"}]})), "node"),
+        (from_a(json!({"to": [dns], "ports": [{"port": 53}]})), "dropped"),
+        (from_a(json!({"ports": [{"port": "dns", "protocol": "UDP"}]})), "node"),
+        (from_a(json!({"to": [{"podSelector": {}}]})), "dropped"),
+        (from_a(json!({"to": [{"ipBlock": {"cidr": "10.96.0.10/32"}}]})), "node"),
+        (from_a(json!({"to": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}}]})), "dropped"),
+    ] {
+        lab.policies(&[spec]);
+        lab.hosts[0].expect("udp 10.244.1.1:10053", answer);
+        lab.hosts[0].expect("10.244.1.1:10053", "node");
+    }
+}
