@@ -390,3 +390,47 @@ async fn a_node_dials_what_the_server_offers() {
     let error = within("the refusal", client.dial("elsewhere")).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
 }
+
+/// Descriptors, tasks and KiB of memory of both halves. nextest gives each test a process of its own.
+fn usage() -> [usize; 3] {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let memory = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1).unwrap();
+    let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    [std::fs::read_dir("/proc/self/fd").unwrap().count(), tasks, memory.parse().unwrap()]
+}
+
+#[tokio::test]
+async fn a_hundred_thousand_failing_dials_and_a_thousand_copies_leave_nothing() {
+    let world = World::new();
+    let mut state = world.node("n1", "a", NoDials).await.state();
+    state.mark_unchanged();
+    // Bound, so that nobody else gets the port, but not listening.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let (nobody, echo, file) = (closed.local_addr().unwrap(), echo().await, pattern(0, 100_000));
+    let rounds = async |count| {
+        for _ in 0..count {
+            let dials = futures::future::join_all((0..100).map(|_| world.registry.open("n1", nobody)));
+            for dialled in dials.await {
+                assert_eq!(dialled.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+            }
+            // One copy that is interrupted, one that ends.
+            world.open(echo).await.write_all(&file).await.unwrap();
+            round_trip(world.open(echo).await, file.clone()).await;
+        }
+    };
+    let [descriptors, tasks, _] = usage();
+    rounds(100).await; // buffers and the allocator reach their working size
+    let [.., warm_kib] = usage();
+    rounds(1000).await;
+    within("descriptors and tasks to be given back", async {
+        while usage()[0] > descriptors || usage()[1] > tasks {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+    let grown_kib = usage()[2].saturating_sub(warm_kib);
+    println!("memory grew by {grown_kib} KiB");
+    assert!(grown_kib < 4096, "more than 40 bytes a dial");
+    assert!(!state.has_changed().unwrap(), "the connection was lost, and any leak with it");
+}

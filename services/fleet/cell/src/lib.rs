@@ -15,6 +15,7 @@ mod cloud;
 mod hosted;
 pub mod inspect;
 mod join_tokens;
+mod kubeadm;
 mod keys;
 mod membership;
 mod peers;

@@ -144,7 +144,105 @@ fn due(from: Timestamp, until: Timestamp, luck: f64) -> Timestamp {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+    use std::time::SystemTime;
+
+    use base_net::pki::{Ca, YEAR, certs_from_pem, key_from_pem};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use k8s_openapi::ByteString;
+    use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+
     use super::*;
+    use crate::connect::{Connector, Target};
+
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    fn profile() -> Profile {
+        Profile {
+            ip_addresses: vec![ADDRESS],
+            client: true,
+            server: true,
+            lifetime: YEAR,
+            ..join::profile("n1")
+        }
+    }
+
+    /// An API server that signs every request at once, and answers anything else with the caller's certificate.
+    async fn signer(listener: tokio::net::TcpListener, ca: Arc<Ca>) {
+        let (own, mut roots) = (ca.issue(&profile()).unwrap(), rustls::RootCertStore::empty());
+        roots.add(ca.cert_der().unwrap()).unwrap();
+        let mut tls = rustls::ServerConfig::builder()
+            .with_client_cert_verifier(
+                rustls::server::WebPkiClientVerifier::builder(roots.into()).build().unwrap(),
+            )
+            .with_single_cert(certs_from_pem(&own.cert_pem).unwrap(), key_from_pem(&own.key_pem).unwrap())
+            .unwrap();
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
+        let signed = Arc::new(parking_lot::Mutex::new(HashMap::<String, String>::new()));
+        loop {
+            let Ok(stream) = acceptor.accept(listener.accept().await.unwrap().0).await else { continue };
+            let known = (
+                ca.clone(),
+                signed.clone(),
+                hex::encode(&stream.get_ref().1.peer_certificates().unwrap()[0]),
+            );
+            let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
+                let (ca, signed, shown) = known.clone();
+                async move {
+                    let mut name = request.uri().path().rsplit('/').next().unwrap().to_owned();
+                    let body = http_body_util::BodyExt::collect(request).await?.to_bytes();
+                    if let Ok(mut asked) = serde_json::from_slice::<CertificateSigningRequest>(&body) {
+                        let pem =
+                            ca.sign_csr(str::from_utf8(&asked.spec.request.0).unwrap(), &profile()).unwrap();
+                        asked.status.get_or_insert_default().certificate = Some(ByteString(pem.into()));
+                        name = asked.metadata.name.clone().unwrap();
+                        signed.lock().insert(name.clone(), serde_json::to_string(&asked).unwrap());
+                    }
+                    hyper::Result::Ok(http::Response::new(signed.lock().get(&name).cloned().unwrap_or(shown)))
+                }
+            });
+            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+        }
+    }
+
+    #[tokio::test]
+    async fn old_certificates_are_renewed_and_the_new_ones_are_used() {
+        base_net::tls::install_crypto_provider();
+        let (ca, folder) = (Arc::new(Ca::generate("test").unwrap()), tempfile::tempdir().unwrap());
+        let listener = tokio::net::TcpListener::bind((ADDRESS, 0)).await.unwrap();
+        let config =
+            NodeConfig::new("n1", folder.path(), format!("https://{}", listener.local_addr().unwrap()));
+        tokio::spawn(signer(listener, ca.clone()));
+        let old = ca.issue_at(&profile(), SystemTime::now() - YEAR.mul_f64(0.95)).unwrap();
+        let membership = Membership { ca_pem: ca.cert_pem().to_owned(), client: old.clone() };
+        membership.store(&config).unwrap();
+        let kept = folder.path().join("pki/serving.pem");
+        std::fs::write(&kept, join::join_pem(&old)).unwrap();
+        let identity = Arc::new(Identity::default());
+        identity.set(&old).unwrap();
+        let target = Target::parse(&config.server, None).unwrap();
+        let client =
+            Connector::trusting(target, ca.cert_pem(), Some(identity.clone())).unwrap().client(None).unwrap();
+        let shown = async || client.request_text(http::Request::new(Vec::new())).await.unwrap();
+        let before = shown().await;
+
+        let (serving_to, mut serving) = watch::channel(None);
+        tokio::spawn(keep_serving(config.clone(), ADDRESS, client.clone(), serving_to));
+        tokio::spawn(keep_client(config, membership, identity, client.clone()));
+        let renewed = async {
+            while shown().await == before {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            let is_new = |now: &Option<Issued>| {
+                now.as_ref().is_some_and(|now| now.key_pem.trim() != old.key_pem.trim())
+            };
+            serving.wait_for(is_new).await.unwrap().clone().unwrap()
+        };
+        let renewed = tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
+        assert_eq!(std::fs::read_to_string(kept).unwrap(), join::join_pem(&renewed));
+    }
 
     #[test]
     fn certificates_are_replaced_late_in_their_life() {

@@ -2,8 +2,10 @@
 
 use std::future::Future;
 use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,7 +27,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::ServiceBuilder;
 
-use crate::config::AgentError;
+use crate::config::{AgentError, NodeConfig};
+use crate::http_proxy::HttpProxy;
 
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -36,10 +39,16 @@ pub struct Target {
     host: String,
     port: u16,
     name: ServerName<'static>,
+    proxy: Option<HttpProxy>,
 }
 
 impl Target {
-    pub fn parse(server: &str, tls_server_name: Option<&str>) -> Result<Target, AgentError> {
+    pub fn of(config: &NodeConfig) -> Result<Target, AgentError> {
+        let direct = Target::parse(&config.server, config.tls_server_name.as_deref())?;
+        Ok(Target { proxy: config.proxy.clone(), ..direct })
+    }
+
+    fn parse(server: &str, tls_server_name: Option<&str>) -> Result<Target, AgentError> {
         let bad = || AgentError::Server { given: server.to_owned() };
         let uri: Uri = server.trim_end_matches('/').parse().map_err(|_| bad())?;
         if uri.scheme_str() != Some("https") {
@@ -50,7 +59,7 @@ impl Target {
         let named = tls_server_name.unwrap_or(&host).to_owned();
         let name = ServerName::try_from(named.clone())
             .map_err(|_| AgentError::Server { given: format!("{server} (TLS name {named})") })?;
-        Ok(Target { uri, host, port, name })
+        Ok(Target { uri, host, port, name, proxy: None })
     }
 
     /// Whom to say one wants in `:authority`.
@@ -62,17 +71,40 @@ impl Target {
         format!("{}:{}", self.host, self.port)
     }
 
-    /// The address of this machine that leads to the server.
-    pub async fn local_address(&self) -> io::Result<std::net::IpAddr> {
-        let socket = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        Ok(socket.local_addr()?.ip())
+    /// The address of this machine that leads to the server. Only the routing table is asked, so a node also
+    /// starts while its server is away.
+    pub async fn local_address(&self) -> io::Result<IpAddr> {
+        if let Some(proxy) = &self.proxy {
+            let address = source_for(proxy.host()).await?;
+            // A proxy on this very machine says nothing of how others reach it; the default route does.
+            return if address.is_loopback() { source_for("192.0.2.1").await } else { Ok(address) };
+        }
+        source_for(&self.host).await
+    }
+
+    async fn connect(&self) -> io::Result<TcpStream> {
+        match &self.proxy {
+            Some(proxy) => proxy.connect(&self.uri).await,
+            None => TcpStream::connect((self.host.as_str(), self.port)).await,
+        }
     }
 }
 
-/// A client certificate that can be replaced; connections made from then on show the new one.
+/// Connecting a UDP socket chooses its source address and sends nothing.
+async fn source_for(host: &str) -> io::Result<IpAddr> {
+    let source = |to: SocketAddr| {
+        let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+        socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    };
+    let found = tokio::net::lookup_host((host, 443)).await?.find_map(source);
+    found.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
+}
+
+/// A client certificate that can be replaced; requests made from then on show the new one.
 #[derive(Debug, Default)]
 pub struct Identity {
     current: RwLock<Option<Arc<CertifiedKey>>>,
+    generation: AtomicU64,
 }
 
 impl Identity {
@@ -82,6 +114,7 @@ impl Identity {
         let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)
             .map_err(|error| AgentError::Certificate { what: "this node's key", why: error.to_string() })?;
         *self.current.write() = Some(Arc::new(CertifiedKey::new(chain, signer)));
+        self.generation.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 }
@@ -100,6 +133,7 @@ impl ResolvesClientCert for Identity {
 pub struct Connector {
     target: Target,
     tls: TlsConnector,
+    identity: Arc<Identity>,
 }
 
 impl Connector {
@@ -110,12 +144,16 @@ impl Connector {
         identity: Option<Arc<Identity>>,
     ) -> Result<Connector, AgentError> {
         let mut config = (*base_net::tls::client(ca_pem, None, &["h2", "http/1.1"])?).clone();
-        if let Some(identity) = identity {
+        if let Some(identity) = identity.clone() {
             config.client_auth_cert_resolver = identity;
             // A resumed session would go on showing the certificate of the one it resumes.
             config.resumption = Resumption::disabled();
         }
-        Ok(Connector { target, tls: TlsConnector::from(Arc::new(config)) })
+        Ok(Connector {
+            target,
+            tls: TlsConnector::from(Arc::new(config)),
+            identity: identity.unwrap_or_default(),
+        })
     }
 
     /// Trusts anybody: only for reading what is then verified by other means.
@@ -129,7 +167,7 @@ impl Connector {
             .with_custom_certificate_verifier(Arc::new(Anybody(provider)))
             .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Connector { target, tls: TlsConnector::from(Arc::new(config)) })
+        Ok(Connector { target, tls: TlsConnector::from(Arc::new(config)), identity: Arc::default() })
     }
 
     pub fn target(&self) -> &Target {
@@ -138,7 +176,7 @@ impl Connector {
 
     pub async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "no connection in time");
-        let tcp = TcpStream::connect((self.target.host.as_str(), self.target.port));
+        let tcp = self.target.connect();
         let tcp = tokio::time::timeout(CONNECT_PATIENCE, tcp).await.map_err(timed_out)??;
         tcp.set_nodelay(true)?;
         let tls = self.tls.connect(self.target.name.clone(), tcp);
@@ -169,15 +207,16 @@ impl Connector {
     }
 
     fn client_with(&self, header: Option<(HeaderName, HeaderValue)>) -> kube::Client {
-        let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(Duration::from_secs(90))
-            // Else a server that vanished without a word would hang watches for a quarter of an hour.
-            .http2_keep_alive_interval(Some(Duration::from_secs(15)))
-            .http2_keep_alive_timeout(Duration::from_secs(15))
-            .http2_keep_alive_while_idle(true)
-            .build::<_, Body>(self.clone());
+        // A connection shows the certificate that it was made with, and heartbeats would keep it open until that
+        // has expired. So each certificate gets connections of its own; watches on the old ones run to their end.
+        let (connector, mut pool, mut made_for) = (self.clone(), self.pool(), 0);
+        let http = tower::service_fn(move |request| {
+            let generation = connector.identity.generation.load(Ordering::SeqCst);
+            if std::mem::replace(&mut made_for, generation) != generation {
+                pool = connector.pool();
+            }
+            pool.request(request)
+        });
         let base = self.target.uri.clone();
         let service = ServiceBuilder::new()
             .map_request(move |mut request: Request<Body>| {
@@ -189,6 +228,18 @@ impl Connector {
             })
             .service(http);
         kube::Client::new(service, "default")
+    }
+
+    fn pool(&self) -> hyper_util::client::legacy::Client<Connector, Body> {
+        hyper_util::client::legacy::Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(Duration::from_secs(90))
+            // Else a server that vanished without a word would hang watches for a quarter of an hour.
+            .http2_keep_alive_interval(Some(Duration::from_secs(15)))
+            .http2_keep_alive_timeout(Duration::from_secs(15))
+            .http2_keep_alive_while_idle(true)
+            .build(self.clone())
     }
 }
 

@@ -12,7 +12,7 @@ use base_net::pki::Issued;
 use base_net::tasks::Tasks;
 use cloud_local::Local;
 use fleet_cell::ProviderConfig;
-use node_agent::{JoinOptions, NodeConfig};
+use node_agent::{CompanionOptions, JoinOptions, NodeConfig};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::Node;
+use crate::cli::{Companion, Leave, Node};
 use base_child::{die_with_parent, say_ready};
 
 /// How long tasks get to end after the signal.
@@ -168,17 +168,14 @@ pub async fn node(command: Node) -> Result<()> {
                 ca_cert_hashes: join.discovery_token_ca_cert_hash.into_iter().collect(),
                 name: join.name,
                 data_dir: join.data,
+                proxy: join.proxy,
             };
             (node_agent::join(options).await?, true)
         }
+        Node::Leave(given) => return leave(given).await,
+        Node::Companion(given) => return companion(given).await,
     };
-    let stop = CancellationToken::new();
-    let stopping = stop.clone();
-    let with_parent = config.stop_with_parent;
-    tokio::spawn(async move {
-        node_agent::stop_signal(with_parent).await;
-        stopping.cancel();
-    });
+    let stop = stop_on_signal(config.stop_with_parent);
     let name = config.name.clone();
     let ready = move |address| {
         let said = match by_hand {
@@ -194,6 +191,41 @@ pub async fn node(command: Node) -> Result<()> {
         }
     };
     Ok(node_agent::run(config, stop, ready).await?)
+}
+
+async fn leave(given: Leave) -> Result<()> {
+    let name = node_agent::leave(&given.data, (!given.no_drain).then_some(given.timeout)).await?;
+    Ok(writeln!(
+        std::io::stdout(),
+        "node {name} has left; `kubectl delete node {name}` takes it off the list"
+    )?)
+}
+
+async fn companion(given: Companion) -> Result<()> {
+    let options = CompanionOptions {
+        kubeconfig: given.kubeconfig,
+        data_dir: given.data,
+        cni_conf_dir: given.cni_conf_dir,
+        cni_bin_dir: given.cni_bin_dir,
+        services: !given.no_services,
+        proxy: given.proxy,
+    };
+    let ready = |name: &str| {
+        if let Err(error) = writeln!(std::io::stdout(), "the companion of node {name} is ready") {
+            tracing::warn!(%error, "nobody hears that the companion is ready");
+        }
+    };
+    Ok(node_agent::companion(options, stop_on_signal(false), ready).await?)
+}
+
+fn stop_on_signal(with_parent: bool) -> CancellationToken {
+    let stop = CancellationToken::new();
+    let stopping = stop.clone();
+    tokio::spawn(async move {
+        node_agent::stop_signal(with_parent).await;
+        stopping.cancel();
+    });
+    stop
 }
 
 pub fn read_config<T: DeserializeOwned>(path: &Path) -> Result<T> {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
-use axum::http::StatusCode;
+use axum::http::header::AUTHORIZATION;
+use axum::http::{Request, StatusCode};
 use base_clock::Timestamp;
 use fleet_model::{
     Cluster, ClusterState, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo, Kubeconfig, Page,
@@ -21,6 +22,7 @@ use super::extract::{NewId, PageQuery, page};
 use super::{Answer, Shared};
 use crate::auth::{self, later};
 use crate::problem::{Failure, Faults};
+use crate::proxy::{Target, dial};
 use crate::{State, replicas};
 
 /// How long a kubeconfig's client certificate is valid, at least, unless something else is asked for, and at most.
@@ -32,6 +34,10 @@ const LONGEST_KUBECONFIG_SECONDS: u32 = 365 * 24 * 3600;
 /// How long a join token is valid: kubeadm's default, and what we give at most.
 const JOIN_TOKEN_SECONDS: u32 = 24 * 3600;
 const LONGEST_JOIN_TOKEN_SECONDS: u32 = 30 * 24 * 3600;
+
+/// How long a fresh token is tried: a gateway that was just started must hear of the cluster first.
+const TRIAL_PATIENCE: Duration = Duration::from_secs(15);
+const TRIAL_PAUSE: Duration = Duration::from_millis(100);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig", operation_id = "create_kubeconfig",
     description = "A client certificate for the caller: admins and developers are the cluster's administrators, viewers have the ClusterRole `view`. It is refused once the caller is removed, demoted or, being a token, deleted, and never outlives a token.",
@@ -155,14 +161,29 @@ pub(super) async fn create(
         async move { cell.create_join_token(request).await }
     })
     .await?;
-    let server = gateway_url_for_machines(&state);
+    let id = made.token.split('.').next().unwrap_or_default().to_owned();
+    let gateway = gateway_for_machines(&state);
+    let to = Target {
+        cluster: cluster.id,
+        server_name: cluster.server_name.clone(),
+        addresses: gateway.copied().into_iter().collect(),
+        ca_pem: made.ca_pem,
+    };
+    // One that could expire while it is tried would be refused for that alone.
+    let lasts = u64::from(seconds) > 2 * TRIAL_PATIENCE.as_secs();
+    if lasts && let Err(why) = try_token(&to, &made.token).await {
+        // Should this fail too, nobody knows its secret and it expires.
+        let _ = revoke(&state, &cluster, id).await;
+        return Err(Failure::Unavailable(format!("no machine could join with a token: {why}")));
+    }
+    let server = url(gateway);
     let command = format!(
         "roadstead node join --server {server} --tls-server-name {} --token {} --discovery-token-ca-cert-hash {}",
         cluster.server_name, made.token, made.ca_cert_hash
     );
     let now = state.now();
     let token = JoinToken {
-        id: made.token.split('.').next().unwrap_or_default().to_owned(),
+        id,
         token: made.token,
         ca_cert_hash: made.ca_cert_hash,
         server,
@@ -182,15 +203,18 @@ pub(super) async fn delete(
     at: InCluster,
     Path(path): Path<(String, String, String)>,
 ) -> Answer<StatusCode> {
-    let id = path.2;
     serves(&at.cluster)?;
-    let request = DeleteJoinTokenRequest { cluster_id: at.cluster.id.to_string(), id };
-    let answer = replicas::ask(&state, &at.cluster, |mut cell| {
+    revoke(&state, &at.cluster, path.2).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+async fn revoke(state: &State, cluster: &Cluster, id: String) -> Answer<()> {
+    let request = DeleteJoinTokenRequest { cluster_id: cluster.id.to_string(), id };
+    let answer = replicas::ask(state, cluster, |mut cell| {
         let request = request.clone();
         async move { cell.delete_join_token(request).await }
     })
     .await?;
-    if answer.found { Ok(StatusCode::NO_CONTENT) } else { Err(Failure::NotFound("join token")) }
+    if answer.found { Ok(()) } else { Err(Failure::NotFound("join token")) }
 }
 
 /// Fails unless the cluster's cells have it and keep it.
@@ -209,9 +233,35 @@ fn gateway_url(state: &State) -> String {
 }
 
 /// Another machine's loopback leads to itself, so any other address of the gateway is the better one.
-fn gateway_url_for_machines(state: &State) -> String {
+fn gateway_for_machines(state: &State) -> Option<&SocketAddr> {
     let addresses = &state.config.gateway_addresses;
-    url(addresses.iter().find(|address| !address.ip().is_loopback()).or(addresses.first()))
+    addresses.iter().find(|address| !address.ip().is_loopback()).or(addresses.first())
+}
+
+/// Tries a token as a machine will: by the gateway, the cluster's name and its CA. The error is what stood in
+/// the way last.
+async fn try_token(to: &Target, token: &str) -> Result<(), &'static str> {
+    let mut why = "the gateway does not lead to the cluster";
+    let request = || {
+        let request = Request::get(format!("https://{}/version", to.server_name));
+        request.header(AUTHORIZATION, format!("Bearer {token}")).body(axum::body::Body::empty())
+    };
+    let tried = async {
+        loop {
+            if let Ok((mut sender, _)) = dial(to).await
+                && let Ok(request) = request()
+                && let Ok(response) = sender.send_request(request).await
+            {
+                if response.status() != StatusCode::UNAUTHORIZED {
+                    return;
+                }
+                why = "the cluster does not take it";
+            }
+            tokio::time::sleep(TRIAL_PAUSE).await;
+        }
+    };
+    let outcome = tokio::time::timeout(TRIAL_PATIENCE, tried).await;
+    outcome.map_err(|_| why)
 }
 
 fn url(address: Option<&SocketAddr>) -> String {

@@ -103,7 +103,8 @@ impl Links {
     }
 }
 
-async fn dial(to: &Target) -> Result<(SendRequest<Body>, SocketAddr), LinkError> {
+/// A connection of the caller's own, which ends with its sender.
+pub(crate) async fn dial(to: &Target) -> Result<(SendRequest<Body>, SocketAddr), LinkError> {
     let tls = TlsConnector::from(base_net::tls::client(&to.ca_pem, None, &["h2"])?);
     let name =
         ServerName::try_from(to.server_name.clone()).map_err(|_| LinkError::Name(to.server_name.clone()))?;

@@ -14,5 +14,5 @@ mod link;
 mod tokens;
 
 pub(crate) use headers::{request_headers, response_headers};
-pub(crate) use link::{LinkError, Links, Target, addresses};
+pub(crate) use link::{LinkError, Links, Target, addresses, dial};
 pub(crate) use tokens::{Granted, LIFETIME_SECONDS, Person, Tokens};

@@ -187,6 +187,45 @@ pub enum Node {
     },
     /// Join this machine to a cluster and run it as a node, in the foreground
     Join(Join),
+    /// Drain this machine's node, stop it, and remove its containers, rules and identity
+    Leave(Leave),
+    /// Run tunnel, pod network, Services and DNS beside a stock kubelet, in the foreground
+    Companion(Companion),
+}
+
+#[derive(Debug, Args)]
+pub struct Leave {
+    /// How long to wait for pods to go
+    #[arg(long, default_value = "5m", value_parser = verbs::parse_duration, value_name = "TIME")]
+    pub timeout: std::time::Duration,
+    /// Stop pods without asking the cluster, whatever their disruption budgets say
+    #[arg(long, conflicts_with = "timeout")]
+    pub no_drain: bool,
+    /// The folder that the node joined with; persistent volumes in it are kept
+    #[arg(long, default_value = "/var/lib/roadstead")]
+    pub data: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct Companion {
+    /// The kubelet's kubeconfig
+    #[arg(long, default_value = "/etc/kubernetes/kubelet.conf", value_name = "FILE")]
+    pub kubeconfig: PathBuf,
+    /// Where the container runtime looks for CNI configuration
+    #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR")]
+    pub cni_conf_dir: PathBuf,
+    /// Where it looks for CNI plug-ins; /usr/lib/cni with Debian's packages
+    #[arg(long, default_value = "/opt/cni/bin", value_name = "DIR")]
+    pub cni_bin_dir: PathBuf,
+    /// Leave Services to a kube-proxy on this machine
+    #[arg(long)]
+    pub no_services: bool,
+    /// Reach the cluster through this HTTP proxy, http://USER:PASSWORD@HOST:PORT
+    #[arg(long, env = "ROADSTEAD_PROXY", hide_env_values = true, value_name = "URL")]
+    pub proxy: Option<node_agent::HttpProxy>,
+    /// Where pods' addresses are remembered
+    #[arg(long, default_value = "/var/lib/roadstead")]
+    pub data: PathBuf,
 }
 
 #[derive(Debug, Args)]
@@ -209,6 +248,9 @@ pub struct Join {
     /// The node's name; the machine's host name by default
     #[arg(long)]
     pub name: Option<String>,
+    /// Reach the cluster through this HTTP proxy, http://USER:PASSWORD@HOST:PORT
+    #[arg(long, env = "ROADSTEAD_PROXY", hide_env_values = true, value_name = "URL")]
+    pub proxy: Option<node_agent::HttpProxy>,
     /// Where the node keeps its identity and state
     #[arg(long, default_value = "/var/lib/roadstead")]
     pub data: PathBuf,

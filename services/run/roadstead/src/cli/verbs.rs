@@ -195,6 +195,9 @@ pub enum Cluster {
     JoinCommand {
         /// Name or id
         cluster: ClusterRef,
+        /// For a machine with a stock kubelet: the commands around `kubeadm join`
+        #[arg(long)]
+        kubeadm: bool,
         /// How long the token in it works: 90s, 10m, 24h
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         expires_in: Option<Duration>,

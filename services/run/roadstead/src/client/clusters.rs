@@ -160,10 +160,11 @@ pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
             note(&format!("valid until {}", made.expires_at));
             Ok(())
         }
-        Cluster::JoinCommand { cluster, expires_in, of } => {
+        Cluster::JoinCommand { cluster, kubeadm, expires_in, of } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateJoinToken { expires_in_seconds: seconds, description: None };
-            Ok(say(&client.create_join_token(&fleet.org(&of)?, &cluster, &request).await?.command)?)
+            let token = client.create_join_token(&fleet.org(&of)?, &cluster, &request).await?;
+            Ok(say(&if kubeadm { kubeadm_commands(&token) } else { token.command })?)
         }
         Cluster::JoinTokens { cluster, of, shown } => {
             many(shown.output, &client.join_tokens(&fleet.org(&of)?, &cluster).await?, &JOIN_TOKENS)
@@ -181,6 +182,19 @@ pub async fn cluster(connection: &Connection, command: Cluster) -> Result<()> {
             one(shown.output, &client.receipt(&fleet.org(&of)?, id).await?, &RECEIPTS)
         }
     }
+}
+
+/// kubeadm has no `tls-server-name`, so the machine must know the gateway by the cluster's name.
+fn kubeadm_commands(made: &fleet_model::JoinToken) -> String {
+    let fleet_model::JoinToken { server, tls_server_name: name, token, ca_cert_hash, .. } = made;
+    let gateway = server.trim_start_matches("https://");
+    let (address, port) = gateway.rsplit_once(':').unwrap_or((gateway, "443"));
+    format!(
+        "echo '{} {name}' >> /etc/hosts\n\
+         kubeadm join {name}:{port} --token {token} --discovery-token-ca-cert-hash {ca_cert_hash}\n\
+         roadstead node companion",
+        address.trim_matches(['[', ']'])
+    )
 }
 
 /// Whether more than one provider is there: among the clusters, or else among the machines on offer.

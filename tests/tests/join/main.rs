@@ -1,7 +1,11 @@
-//! Another machine joins, or is told in one line why it cannot.
+//! Another machine joins and leaves, or is told in one line why it cannot.
 //!
 //! Needs root and Debian's packages (`cargo xtask packages`). The other machine is made of namespaces
 //! (`dev_testkit::Machine`); it uses the command that `roadstead cluster join-command` prints.
+
+mod http_proxy;
+mod leave;
+mod stock;
 
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
@@ -32,8 +36,13 @@ fn a_second_machine_joins_or_is_told_why_not() -> Result<()> {
     refusals(&fleet, &kubectl, &machine, &command).context("refusals")?;
     let joined = joins_with_a_damaged_image(&fleet, &kubectl, &machine, &command).context("join")?;
     a_folder_is_one_nodes(&fleet, &machine, &command).context("another name in the same folder")?;
-    stops_and_comes_back(&fleet, &kubectl, &machine, &command, joined).context("stop and start")?;
-    Ok(())
+    joined.stop()?;
+    an_unfit_machine_is_told(&fleet, &machine, &command).context("unfit machine")?;
+    stock::kubeadm_finds_what_it_reads(&fleet, &machine).context("kubeadm")?;
+    stock::a_companion_carries_the_tunnel(&fleet, &machine, &command).context("companion")?;
+    let again = comes_back(&fleet, &kubectl, &machine, &command).context("stop and start")?;
+    leave::drains_and_cleans(&fleet, &machine, again).context("leave")?;
+    leave::without_an_agent(&fleet, &machine, &command).context("second join and leave")
 }
 
 /// What `roadstead cluster join-command` prints, in parts.
@@ -62,6 +71,10 @@ impl JoinCommand {
         *at.and_then(|at| changed.words.get_mut(at + 1)).ok_or_else(|| anyhow!("no {option}"))? =
             value.to_owned();
         Ok(changed)
+    }
+
+    fn and(&self, option: &str, value: &str) -> JoinCommand {
+        JoinCommand { words: [&self.words[..], &[option.to_owned(), value.to_owned()]].concat() }
     }
 
     /// The address by which other machines reach the fleet.
@@ -98,8 +111,7 @@ fn refusals(fleet: &Fleet, kubectl: &Kubectl, machine: &Machine, right: &JoinCom
         command.words.extend(["--ca-file".to_owned(), ca.clone()]);
         Ok(command)
     };
-    let mut of_node_1 = right.clone();
-    of_node_1.words.extend(["--name".to_owned(), "node-1".to_owned()]);
+    let of_node_1 = right.and("--name", "node-1");
     let unknown = right.with("--token", "zzzzzz.0123456789abcdef")?;
     let wrong_hash = format!("sha256:{}", "0".repeat(64));
     let gateway = right.gateway()?;
@@ -142,6 +154,12 @@ fn refusals(fleet: &Fleet, kubectl: &Kubectl, machine: &Machine, right: &JoinCom
             &[],
             ":1 is not reachable",
         ),
+        (
+            "wrong password for the proxy",
+            http_proxy::through(right, "guess")?,
+            &[],
+            "proxy authorization required",
+        ),
         ("no address", right.with("--server", "demo")?, &[], "\"demo\" is not a server address"),
         (
             "no containerd",
@@ -182,6 +200,7 @@ fn joins_with_a_damaged_image(
     {
         std::fs::write(images.join(name), bytes)?;
     }
+    let command = http_proxy::through(command, http_proxy::PASSWORD)?;
     let joined = Joined::start(command.on(machine, fleet.binary(), &data, &[]), &machine.folder("log"))?;
     kubectl.until("get node second", " Ready ", SOON)?;
     for name in ["empty.tar", "half.tar", "noise.tar"] {
@@ -201,7 +220,17 @@ spec:
     kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
     kubectl.until("get pod there -o jsonpath={.status.phase}", "Running", SOON)?;
     ensure!(kubectl.ok("exec there -- hostname")?.trim() == "there");
+    ensure!(!joined.log.contains(http_proxy::PASSWORD), "{}", joined.log);
+    a_pod_in_the_hosts_network_is_reached(kubectl)?;
     Ok(joined)
+}
+
+/// As a webhook there would be.
+fn a_pod_in_the_hosts_network_is_reached(kubectl: &Kubectl) -> Result<()> {
+    let spec = r#"{"spec":{"nodeName":"second","hostNetwork":true}}"#;
+    kubectl.ok(&format!("run host --image=roadstead.local/demo:1 --port=8080 --overrides={spec}"))?;
+    kubectl.until("get --raw /api/v1/namespaces/default/pods/host:8080/proxy/", "second", SOON)?;
+    kubectl.ok("delete pod host --timeout=60s").map(drop)
 }
 
 /// The folder belongs to the node that joined with it.
@@ -221,15 +250,28 @@ fn a_folder_is_one_nodes(fleet: &Fleet, machine: &Machine, command: &JoinCommand
     Ok(())
 }
 
-/// The agent goes, its pod runs on; the same command brings the agent back, without the token doing anything.
-fn stops_and_comes_back(
-    fleet: &Fleet,
-    kubectl: &Kubectl,
-    machine: &Machine,
-    command: &JoinCommand,
-    joined: Joined,
-) -> Result<()> {
-    joined.stop()?;
+fn an_unfit_machine_is_told(fleet: &Fleet, machine: &Machine, command: &JoinCommand) -> Result<()> {
+    let (data, bin) = (machine.folder("data"), machine.folder("bin"));
+    let fails = |before: &[&str], said: &str| {
+        let (success, stderr) = run_to_end(command.on(machine, fleet.binary(), &data, before))?;
+        ensure!(!success && stderr.lines().last().is_some_and(|line| line.contains(said)), "{stderr}");
+        Ok(())
+    };
+    let broken = data.join("cni/net.d/00-half.conflist");
+    std::fs::write(&broken, "{")?;
+    fails(&[], "00-half.conflist is broken")?;
+    std::fs::remove_file(broken)?;
+    // An nft that refuses, as it does on such a kernel.
+    std::fs::create_dir(&bin)?;
+    std::fs::write(bin.join("nft"), "#!/bin/sh\ncat >/dev/null\necho Operation not supported >&2\nexit 1\n")?;
+    std::fs::set_permissions(bin.join("nft"), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    fails(&["env", &format!("PATH={}:/usr/bin:/bin", bin.display())], "this kernel lacks CONFIG_")
+}
+
+/// The agent went, its pod ran on; the same command brings the agent back, without the token doing anything.
+fn comes_back(fleet: &Fleet, kubectl: &Kubectl, machine: &Machine, command: &JoinCommand) -> Result<Joined> {
+    let file = machine.folder("data/node.yaml");
+    std::fs::write(&file, std::fs::read_to_string(&file)? + "labels: {rack: seven}\n")?;
     let spent = command.with("--token", "zzzzzz.0123456789abcdef")?;
     let again = Joined::start(
         spent.on(machine, fleet.binary(), &machine.folder("data"), &[]),
@@ -238,10 +280,10 @@ fn stops_and_comes_back(
     ensure!(kubectl.ok("exec there -- hostname")?.trim() == "there");
     let restarts = kubectl.ok("get pod there -o jsonpath={.status.containerStatuses[0].restartCount}")?;
     ensure!(restarts == "0", "the pod was restarted with the agent");
-    kubectl.ok("delete pod there --timeout=60s")?;
-    again.stop()?;
-    kubectl.ok("delete node second")?;
-    Ok(())
+    ensure!(std::fs::read_to_string(&file)?.contains("rack: seven"), "the owner's setting is lost");
+    let (success, stderr) = run_to_end(spent.on(machine, fleet.binary(), &machine.folder("data"), &[]))?;
+    ensure!(!success && stderr.contains("an agent is running in"), "{stderr}");
+    Ok(again)
 }
 
 /// A `node join` that runs.
@@ -275,11 +317,15 @@ impl Joined {
     }
 
     /// As Ctrl-C does.
-    fn stop(mut self) -> Result<()> {
+    fn stop(self) -> Result<()> {
         // nsenter waits for what it started in another process namespace, and passes nothing on to it.
         let outer = i32::try_from(self.child.id())?;
         let inner = children_of(outer)?.first().copied().unwrap_or(outer);
         kill(Pid::from_raw(inner), Signal::SIGINT)?;
+        self.ends()
+    }
+
+    fn ends(mut self) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(20);
         while Instant::now() < deadline {
             if let Some(status) = self.child.try_wait()? {

@@ -5,7 +5,7 @@
 //! read again over TLS that trusts this CA alone. With the CA at hand none of this is needed.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base_net::pki::{self, Issued, Profile};
@@ -23,8 +23,9 @@ use tracing::{info, warn};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::config::{AgentError, Bootstrap, NodeConfig};
+use crate::config::{AgentError, Bootstrap, CONFIG_FILE, NodeConfig};
 use crate::connect::{Connector, Target};
+use crate::http_proxy::HttpProxy;
 
 /// A clock that differs more makes fresh certificates look unborn or dead. They are backdated by five
 /// minutes; half of it leaves room for the drift until somebody looks.
@@ -56,30 +57,47 @@ pub struct JoinOptions {
     /// The machine's host name if absent.
     pub name: Option<String>,
     pub data_dir: PathBuf,
+    pub proxy: Option<HttpProxy>,
 }
 
 /// Gets this machine an identity and writes `DIR/node.yaml`; the configuration is then ready to run.
-/// A machine that joined already keeps the identity it has.
+/// A machine that joined already keeps the identity it has, and what its owner has set in that file.
 pub async fn join(options: JoinOptions) -> Result<NodeConfig, AgentError> {
+    // Before the cluster hears of a node that could not run.
+    node_network::requirements::check()?;
     let name = options.name.unwrap_or_else(host_name);
-    let mut config = NodeConfig::new(name, options.data_dir, options.server);
+    let (data_dir, server) = (absolute(&options.data_dir)?, options.server);
+    let path = data_dir.join(CONFIG_FILE);
+    let mut config = if path.exists() {
+        NodeConfig { name, data_dir, server, ..NodeConfig::read(&path)? }
+    } else {
+        NodeConfig::new(name, data_dir, server)
+    };
+    config.proxy = options.proxy;
     config.tls_server_name = options.tls_server_name;
     config.bootstrap = Some(Bootstrap {
         token: options.token,
         ca_file: options.ca_file,
         ca_cert_hashes: options.ca_cert_hashes,
     });
-    let target = Target::parse(&config.server, config.tls_server_name.as_deref())?;
-    // Before the cluster hears of a node that could not run.
-    node_network::requirements::check()?;
+    let target = Target::of(&config)?;
     node_network::cni::check_plugins(&config.cni_bin_dir)?;
+    node_network::cni::check_folder(&crate::network::conf_dir(&config))?;
     obtain(&config, &target).await?;
-    let path = config.data_dir.join("node.yaml");
     // The token has done its work; what is left on the disk should not be able to make nodes.
     config.bootstrap = None;
     config.write(&path)?;
     info!(node = %config.name, config = %path.display(), "joined");
     Ok(config)
+}
+
+/// Runtime and plug-ins do not share our working directory.
+pub fn absolute(folder: &Path) -> Result<PathBuf, AgentError> {
+    std::path::absolute(folder).map_err(|cause| AgentError::File {
+        what: "folder",
+        path: folder.into(),
+        cause,
+    })
 }
 
 fn host_name() -> String {
@@ -182,7 +200,7 @@ pub fn validity(cert_pem: &str) -> Result<(Timestamp, Timestamp), AgentError> {
 }
 
 /// The node that a client certificate is for: `system:node:` and this.
-fn node_of(cert_pem: &str) -> Result<String, AgentError> {
+pub fn node_of(cert_pem: &str) -> Result<String, AgentError> {
     with_certificate(cert_pem, |certificate| {
         let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let node = name.and_then(|name| name.strip_prefix(NODE_PREFIX));
@@ -210,7 +228,11 @@ pub async fn obtain(config: &NodeConfig, target: &Target) -> Result<Membership, 
         None => discover(target, &token, &bootstrap.ca_cert_hashes).await?,
     };
     let client = Connector::trusting(target.clone(), &ca_pem, None)?.client(Some(&bootstrap.token))?;
-    check_clock(&client, target).await?;
+    if let Err(error) = check_clock(&client, target).await {
+        // A clock that is far off makes TLS fail before the server has told its time.
+        check_clock(&Connector::trusting_anybody(target.clone())?.client(None)?, target).await?;
+        return Err(error);
+    }
     refuse_taken_name(&client, &token, &config.name).await?;
     let profile = Profile { client: true, ..profile(&config.name) };
     let issued =
@@ -485,108 +507,4 @@ async fn refuse_taken_name(client: &kube::Client, token: &Token, name: &str) -> 
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const TOKEN: &str = "abcdef.0123456789abcdef";
-
-    fn sign(content: &str, header: &str, secret: &str) -> String {
-        let header = URL_SAFE_NO_PAD.encode(header);
-        let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(content));
-        let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, secret.as_bytes());
-        format!("{header}..{}", URL_SAFE_NO_PAD.encode(aws_lc_rs::hmac::sign(&key, signed.as_bytes())))
-    }
-
-    #[test]
-    fn cluster_info_is_believed_only_when_signed() {
-        let token = Token::parse(TOKEN).unwrap();
-        let good = r#"{"alg":"HS256","kid":"abcdef"}"#;
-        let ca = STANDARD.encode("-----the CA-----");
-        let content = format!("clusters:\n- cluster:\n    certificate-authority-data: {ca}\n    server: x\n");
-        for (key, signature, content, outcome) in [
-            ("abcdef", sign(&content, good, &token.secret), content.as_str(), "-----the CA-----"),
-            ("abcdef", sign("other", good, &token.secret), &content, "signature"),
-            ("abcdef", sign(&content, good, "another-secret"), &content, "signature"),
-            (
-                "abcdef",
-                sign(&content, r#"{"alg":"none","kid":"abcdef"}"#, &token.secret),
-                &content,
-                "signature",
-            ),
-            (
-                "abcdef",
-                sign(&content, r#"{"alg":"HS256","kid":"other1"}"#, &token.secret),
-                &content,
-                "signature",
-            ),
-            ("abcdef", "rubbish".to_owned(), &content, "signature"),
-            ("other1", sign(&content, good, &token.secret), &content, "unknown"),
-            ("abcdef", sign("clusters: []", good, &token.secret), "clusters: []", "there is no CA in it"),
-        ] {
-            let mut data = BTreeMap::new();
-            data.insert("kubeconfig".to_owned(), content.to_owned());
-            data.insert(format!("jws-kubeconfig-{key}"), signature);
-            let said = match proven_ca(&data, &token) {
-                Ok(ca) => ca,
-                Err(AgentError::TokenSignature { .. }) => "signature".to_owned(),
-                Err(AgentError::TokenUnknown { .. }) => "unknown".to_owned(),
-                Err(AgentError::ClusterInfo { why }) => why,
-                Err(other) => panic!("{other}"),
-            };
-            assert_eq!(said, outcome);
-        }
-    }
-
-    #[test]
-    fn pins_are_hashes_of_public_keys() {
-        let ca = pki::Ca::generate("kubernetes").unwrap();
-        let der = ca.cert_der().unwrap();
-        let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(&der).unwrap();
-        let right = format!("sha256:{}", hex::encode(Sha256::digest(parsed.public_key().raw)));
-        let wrong = format!("sha256:{}", "0".repeat(64));
-        for (pins, fine) in [
-            (vec![right.clone()], true),
-            (vec![wrong.clone(), right], true),
-            (vec![wrong], false),
-            (vec!["sha256:12".to_owned()], false),
-            (vec!["md5:00".to_owned()], false),
-        ] {
-            assert_eq!(check_pins(ca.cert_pem(), &pins).is_ok(), fine, "{pins:?}");
-        }
-    }
-
-    #[test]
-    fn tokens_and_clocks() {
-        for (given, fine) in [
-            (TOKEN, true),
-            ("abcdef", false),
-            ("ABCDEF.0123456789abcdef", false),
-            ("abcdef.0123456789abcde", false),
-            ("abcdef.0123456789abcdef.x", false),
-        ] {
-            assert_eq!(Token::parse(given).is_ok(), fine, "{given}");
-        }
-        let at = |second| Timestamp::from_second(second).unwrap();
-        for (ours, theirs, said) in [
-            (1000, 1000, None),
-            (1000, 1100, None),
-            (1000, 2000, Some((1000, "behind"))),
-            (2000, 1000, Some((1000, "ahead of"))),
-        ] {
-            assert_eq!(skew(at(ours), at(theirs)), said);
-        }
-    }
-
-    #[test]
-    fn an_identity_is_one_file() {
-        let ca = pki::Ca::generate("kubernetes").unwrap();
-        let profile =
-            Profile { common_name: "system:node:n".to_owned(), lifetime: pki::YEAR, ..Profile::default() };
-        let issued = ca.issue(&profile).unwrap();
-        let back = split_pem(&join_pem(&issued)).unwrap();
-        assert_eq!((back.cert_pem.trim(), back.key_pem), (issued.cert_pem.trim(), issued.key_pem));
-        assert!(split_pem("-----BEGIN PRIVATE KEY-----\nrubbish").is_none());
-        let (from, until) = validity(&back.cert_pem).unwrap();
-        assert!(from < Timestamp::now() && until > Timestamp::now());
-    }
-}
+mod tests;

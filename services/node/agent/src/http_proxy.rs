@@ -1,0 +1,96 @@
+//! The way out of a network that has none but an HTTP proxy: `CONNECT` (RFC 9110, 9.3.6), with a password
+//! by Basic authentication. TLS to the cluster runs inside, so the proxy sees and can change nothing.
+//!
+//! Not here: image pulls, for which containerd reads `HTTPS_PROXY` from the agent's environment.
+
+use std::str::FromStr;
+use std::{fmt, io};
+
+use http::{HeaderValue, Uri};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::Matcher;
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use tower::ServiceExt;
+
+use crate::config::AgentError;
+
+/// `http://[USER:PASSWORD@]HOST:PORT`. Printed without the password.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct HttpProxy {
+    given: String,
+    address: Uri,
+    authorization: Option<HeaderValue>,
+}
+
+impl HttpProxy {
+    pub(crate) fn host(&self) -> &str {
+        self.address.host().unwrap_or_default().trim_matches(['[', ']'])
+    }
+
+    /// A connection to the proxy that leads on to `server`, whose name the proxy resolves.
+    pub(crate) async fn connect(&self, server: &Uri) -> io::Result<TcpStream> {
+        let mut tunnel = Tunnel::new(self.address.clone(), HttpConnector::new());
+        if let Some(authorization) = &self.authorization {
+            tunnel = tunnel.with_auth(authorization.clone());
+        }
+        match tunnel.oneshot(server.clone()).await {
+            Ok(stream) => Ok(stream.into_inner()),
+            Err(error) => Err(io::Error::other(format!("proxy {}: {error}", self.address))),
+        }
+    }
+}
+
+impl FromStr for HttpProxy {
+    type Err = AgentError;
+
+    fn from_str(given: &str) -> Result<HttpProxy, AgentError> {
+        // hyper's parser of proxy addresses is only to be had by asking for the way to some server.
+        let parsed = Matcher::builder().all(given).build().intercept(&Uri::from_static("https://any"));
+        let parsed = parsed.filter(|parsed| parsed.uri().scheme_str() == Some("http"));
+        let parsed = parsed.ok_or(AgentError::ProxyForm)?;
+        let (address, authorization) = (parsed.uri().clone(), parsed.basic_auth().cloned());
+        Ok(HttpProxy { given: given.to_owned(), address, authorization })
+    }
+}
+
+impl TryFrom<String> for HttpProxy {
+    type Error = AgentError;
+
+    fn try_from(given: String) -> Result<HttpProxy, AgentError> {
+        given.parse()
+    }
+}
+
+impl From<HttpProxy> for String {
+    fn from(proxy: HttpProxy) -> String {
+        proxy.given
+    }
+}
+
+impl fmt::Debug for HttpProxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proxy_is_printed_without_its_password() {
+        for (given, printed) in [
+            ("http://proxy:3128", Some("http://proxy:3128/")),
+            ("proxy:3128", Some("http://proxy:3128/")),
+            ("http://ann:secret@proxy:3128", Some("http://proxy:3128/")),
+            ("socks5://proxy:1080", None),
+            ("", None),
+        ] {
+            let parsed = given.parse::<HttpProxy>().ok().map(|proxy| format!("{proxy:?}"));
+            assert_eq!(parsed.as_deref(), printed, "{given}");
+        }
+    }
+}

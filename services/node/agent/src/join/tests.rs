@@ -1,0 +1,127 @@
+
+use super::*;
+
+const TOKEN: &str = "abcdef.0123456789abcdef";
+
+fn sign(content: &str, header: &str, secret: &str) -> String {
+    let header = URL_SAFE_NO_PAD.encode(header);
+    let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(content));
+    let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, secret.as_bytes());
+    format!("{header}..{}", URL_SAFE_NO_PAD.encode(aws_lc_rs::hmac::sign(&key, signed.as_bytes())))
+}
+
+#[test]
+fn cluster_info_is_believed_only_when_signed() {
+    let token = Token::parse(TOKEN).unwrap();
+    let good = r#"{"alg":"HS256","kid":"abcdef"}"#;
+    let ca = STANDARD.encode("-----the CA-----");
+    let content = format!("clusters:\n- cluster:\n    certificate-authority-data: {ca}\n    server: x\n");
+    for (key, signature, content, outcome) in [
+        ("abcdef", sign(&content, good, &token.secret), content.as_str(), "-----the CA-----"),
+        ("abcdef", sign("other", good, &token.secret), &content, "signature"),
+        ("abcdef", sign(&content, good, "another-secret"), &content, "signature"),
+        ("abcdef", sign(&content, r#"{"alg":"none","kid":"abcdef"}"#, &token.secret), &content, "signature"),
+        ("abcdef", sign(&content, r#"{"alg":"HS256","kid":"other1"}"#, &token.secret), &content, "signature"),
+        ("abcdef", "rubbish".to_owned(), &content, "signature"),
+        ("other1", sign(&content, good, &token.secret), &content, "unknown"),
+        ("abcdef", sign("clusters: []", good, &token.secret), "clusters: []", "there is no CA in it"),
+    ] {
+        let mut data = BTreeMap::new();
+        data.insert("kubeconfig".to_owned(), content.to_owned());
+        data.insert(format!("jws-kubeconfig-{key}"), signature);
+        let said = match proven_ca(&data, &token) {
+            Ok(ca) => ca,
+            Err(AgentError::TokenSignature { .. }) => "signature".to_owned(),
+            Err(AgentError::TokenUnknown { .. }) => "unknown".to_owned(),
+            Err(AgentError::ClusterInfo { why }) => why,
+            Err(other) => panic!("{other}"),
+        };
+        assert_eq!(said, outcome);
+    }
+}
+
+#[test]
+fn pins_are_hashes_of_public_keys() {
+    let ca = pki::Ca::generate("kubernetes").unwrap();
+    let der = ca.cert_der().unwrap();
+    let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(&der).unwrap();
+    let right = format!("sha256:{}", hex::encode(Sha256::digest(parsed.public_key().raw)));
+    let wrong = format!("sha256:{}", "0".repeat(64));
+    for (pins, fine) in [
+        (vec![right.clone()], true),
+        (vec![wrong.clone(), right], true),
+        (vec![wrong], false),
+        (vec!["sha256:12".to_owned()], false),
+        (vec!["md5:00".to_owned()], false),
+    ] {
+        assert_eq!(check_pins(ca.cert_pem(), &pins).is_ok(), fine, "{pins:?}");
+    }
+}
+
+#[test]
+fn tokens_and_clocks() {
+    for (given, fine) in [
+        (TOKEN, true),
+        ("abcdef", false),
+        ("ABCDEF.0123456789abcdef", false),
+        ("abcdef.0123456789abcde", false),
+        ("abcdef.0123456789abcdef.x", false),
+    ] {
+        assert_eq!(Token::parse(given).is_ok(), fine, "{given}");
+    }
+    let at = |second| Timestamp::from_second(second).unwrap();
+    for (ours, theirs, said) in [
+        (1000, 1000, None),
+        (1000, 1100, None),
+        (1000, 2000, Some((1000, "behind"))),
+        (2000, 1000, Some((1000, "ahead of"))),
+    ] {
+        assert_eq!(skew(at(ours), at(theirs)), said);
+    }
+}
+
+#[test]
+fn an_identity_is_one_file() {
+    let ca = pki::Ca::generate("kubernetes").unwrap();
+    let profile =
+        Profile { common_name: "system:node:n".to_owned(), lifetime: pki::YEAR, ..Profile::default() };
+    let issued = ca.issue(&profile).unwrap();
+    let back = split_pem(&join_pem(&issued)).unwrap();
+    assert_eq!((back.cert_pem.trim(), back.key_pem), (issued.cert_pem.trim(), issued.key_pem));
+    assert!(split_pem("-----BEGIN PRIVATE KEY-----\nrubbish").is_none());
+    let (from, until) = validity(&back.cert_pem).unwrap();
+    assert!(from < Timestamp::now() && until > Timestamp::now());
+}
+
+#[tokio::test]
+async fn a_skewed_clock_is_named_also_where_tls_fails() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let ca = pki::Ca::generate("kubernetes").unwrap();
+    let issued = ca.issue(&Profile { server: true, lifetime: pki::YEAR, ..profile("server") }).unwrap();
+    base_net::tls::install_crypto_provider();
+    let (chain, key) = (pki::certs_from_pem(&issued.cert_pem), pki::key_from_pem(&issued.key_pem));
+    let tls =
+        rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain.unwrap(), key.unwrap());
+    let tls = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(tls.unwrap()));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let mut config =
+        NodeConfig::new("n", folder.path(), format!("https://{}", listener.local_addr().unwrap()));
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let Ok(mut stream) = tls.accept(stream).await else { continue };
+            assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
+            let answer = b"HTTP/1.1 204 No Content\r\ndate: Fri, 01 Jan 2100 00:00:00 GMT\r\n\r\n";
+            stream.write_all(answer).await.unwrap();
+            let _ = stream.shutdown().await;
+        }
+    });
+    std::fs::write(folder.path().join("ca"), ca.cert_pem()).unwrap();
+    for ca_file in [None, Some(folder.path().join("ca"))] {
+        let ca_cert_hashes = vec![pki::public_key_hash(ca.cert_pem()).unwrap()];
+        config.bootstrap = Some(Bootstrap { token: TOKEN.to_owned(), ca_file, ca_cert_hashes });
+        let said = obtain(&config, &Target::of(&config).unwrap()).await.unwrap_err().to_string();
+        assert!(said.contains("s behind the server's"), "{said}");
+    }
+}

@@ -1,0 +1,129 @@
+//! `roadstead node leave`: drains the node, ends its agent, and takes from the machine what the agent put there.
+//!
+//! Each step may be repeated, and the configuration goes last, so a leave that was cut short is finished by
+//! the same command.
+//!
+//! Not here: deleting the Node object, which no node may do (it could come back without its taints), and
+//! deleting what people own: persistent volumes, image tars, static pods' manifests.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_net::tasks::Tasks;
+use futures::future::try_join_all;
+use node_network::{cgroups, requirements};
+use node_runtime::{Cri, CriError};
+use rustix::process::{Signal, kill_process};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{AgentError, CONFIG_FILE, NodeConfig};
+use crate::connect::{Connector, Identity, Target};
+use crate::lock::Lock;
+use crate::{drain, join, network, run};
+
+/// Longer than an agent waits for all of its parts together.
+const AGENT_PATIENCE: Duration = Duration::from_secs(60);
+
+/// For containers that no drain ended; a pod's default.
+const GRACE_S: i64 = 30;
+
+/// What goes of the data directory, by name: whatever else is in there is not ours to delete.
+const FOLDERS: [&str; 5] = ["kubelet/pods", "kubelet/logs", "containerd", "cni", "pki"];
+const FILES: [&str; 4] = ["containerd.toml", "containerd.log", "resolv.conf", CONFIG_FILE];
+
+/// Takes the node of `data_dir` off this machine and answers its name. Without `drain_within` the cluster is
+/// not asked, and pods are stopped where they are.
+pub async fn leave(data_dir: &Path, drain_within: Option<Duration>) -> Result<String, AgentError> {
+    requirements::check()?;
+    base_net::tls::install_crypto_provider();
+    if !data_dir.join(CONFIG_FILE).exists() {
+        return Err(AgentError::NotJoined { folder: data_dir.to_owned() });
+    }
+    let config = NodeConfig::read(&data_dir.join(CONFIG_FILE))?;
+    if let Some(patience) = drain_within {
+        drain_with_agent(&config, patience).await?;
+    }
+    let _lock = end_agent(&config).await?;
+    let tasks = Tasks::new();
+    let containerd = run::start_containerd(&config, &tasks).await?;
+    let removed = remove_pods(containerd.socket()).await;
+    containerd.stop().await;
+    removed?;
+    run::sweep(&config).await;
+    cgroups::sweep(&config.cgroup_root()).await;
+    network::clean().await?;
+    remove_files(&config)?;
+    Ok(config.name)
+}
+
+/// Evicted pods end only where a kubelet runs: if the agent was stopped, it runs in this process meanwhile.
+async fn drain_with_agent(config: &NodeConfig, patience: Duration) -> Result<(), AgentError> {
+    let target = Target::of(config)?;
+    let membership = join::obtain(config, &target).await?;
+    let identity = Arc::new(Identity::default());
+    identity.set(&membership.client)?;
+    let client = Connector::trusting(target, &membership.ca_pem, Some(identity))?.client(None)?;
+    let stop = CancellationToken::new();
+    let agent = async {
+        match Box::pin(run::run(config.clone(), stop.clone(), |_| {})).await {
+            Err(AgentError::Running { .. }) => Ok(()),
+            other => other,
+        }
+    };
+    let drained = async {
+        let _stops = stop.clone().drop_guard();
+        // A failed drain must not cut the agent's stop short.
+        Ok(drain::drain(&client, &config.name, patience).await)
+    };
+    tokio::try_join!(agent, drained)?.1
+}
+
+/// Asks whoever runs the node to stop, and takes their place.
+async fn end_agent(config: &NodeConfig) -> Result<Lock, AgentError> {
+    let began = Instant::now();
+    loop {
+        match Lock::take(&config.data_dir) {
+            Err(AgentError::Running { pid, .. }) if began.elapsed() < AGENT_PATIENCE => {
+                if let Some(pid) = pid {
+                    let _ = kill_process(pid, Signal::TERM); // gone already is fine
+                }
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+            taken => return taken,
+        }
+    }
+}
+
+/// By the runtime rather than by signals, so that CNI plug-ins take their links and rules back.
+async fn remove_pods(socket: &Path) -> Result<(), CriError> {
+    let cri = Cri::connect(socket)?;
+    let containers = cri.list_containers(HashMap::new()).await?;
+    try_join_all(containers.iter().map(|container| cri.stop_container(&container.id, GRACE_S))).await?;
+    for sandbox in cri.list_pod_sandboxes(HashMap::new()).await? {
+        cri.stop_pod_sandbox(&sandbox.id).await?;
+        cri.remove_pod_sandbox(&sandbox.id).await?;
+    }
+    Ok(())
+}
+
+fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
+    let check = |path: &Path, removed: io::Result<()>| match removed {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+            Err(AgentError::File { what: "what the node left in", path: path.to_owned(), cause })
+        }
+        _ => Ok(()),
+    };
+    let folders = FOLDERS.map(|name| config.data_dir.join(name));
+    for folder in [run::containerd_state(config)].iter().chain(&folders) {
+        // Stops at a mount: a volume that would not unmount keeps its data.
+        check(folder, node_volumes::remove_tree(folder))?;
+    }
+    for file in FILES.map(|name| config.data_dir.join(name)) {
+        check(&file, std::fs::remove_file(&file))?;
+    }
+    Ok(())
+}

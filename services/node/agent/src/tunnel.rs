@@ -1,0 +1,149 @@
+//! The node's end of its tunnel: what the API server may reach through it, and the Service `kubernetes`, which
+//! pods reach through it. The streams themselves are `base-tunnel`'s.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_net::tasks::Tasks;
+use base_tunnel::{ClientConfig, TunnelClient};
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
+use kube::runtime::{WatchStreamExt, reflector, watcher};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tracing::{debug, warn};
+
+use crate::config::{AgentError, NodeConfig};
+use crate::connect::Connector;
+use crate::run::listen;
+
+/// What the tunnel's other side calls the API server's own port.
+const APISERVER: &str = "apiserver";
+
+/// Port of the Service `kubernetes` on this node; any other where it is taken. Fixed, so that what connection
+/// tracking remembers stays right over a restart.
+const API_PORT: u16 = 10443;
+
+/// Connections of pods to the Service `kubernetes` at a time; each is a stream of the tunnel.
+const API_CONNECTIONS: usize = 400;
+
+/// Keeps the tunnel up as long as `tasks`. Answers where connections to the Service `kubernetes` are taken.
+pub async fn start(
+    config: &NodeConfig,
+    connector: &Connector,
+    client: &kube::Client,
+    address: IpAddr,
+    tasks: &Tasks,
+) -> Result<SocketAddr, AgentError> {
+    let (host_pods, writer) = reflector::store();
+    let fields = format!("spec.nodeName={},spec.hostNetwork=true", config.name);
+    let changes = watcher(Api::<Pod>::all(client.clone()), watcher::Config::default().fields(&fields));
+    tasks.spawn(changes.default_backoff().reflect(writer).for_each(|_| std::future::ready(())));
+
+    let settings = ClientConfig {
+        authority: connector.target().authority(),
+        instance: format!("{}-{:08x}", config.name, rand::random::<u32>()),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    let (config, connector) = (config.clone(), connector.clone());
+    let connect = move || {
+        let connector = connector.clone();
+        async move { connector.connect_h2().await }
+    };
+    let allow = move |to| is_allowed(to, address, &config, &host_pods.state());
+    let tunnel = TunnelClient::new(settings, connect, allow);
+    let (running, stopping) = (tunnel.clone(), tasks.stopping());
+    tasks.spawn_to_end(async move { running.run(stopping).await });
+
+    let what = "the Service kubernetes";
+    let api = listen(what, address, API_PORT, TcpListener::bind).await?;
+    let api_at = api.local_addr();
+    tasks.spawn(serve_api(api, tunnel));
+    api_at.map_err(|cause| AgentError::Listen { what, address: (address, 0).into(), cause })
+}
+
+/// What the API server may reach through this node: the kubelet, pods and Services; nothing else of the
+/// machine or of the network around it. A pod in the host's network, as many webhooks are, is told from the
+/// machine by the ports that it declares.
+fn is_allowed(to: SocketAddr, node: IpAddr, config: &NodeConfig, host_pods: &[Arc<Pod>]) -> bool {
+    let (ip, port) = (to.ip(), to.port());
+    if ip == node {
+        return port == config.kubelet_port || host_pods.iter().any(|pod| declares(pod, port));
+    }
+    (ip == Ipv4Addr::LOCALHOST && port == config.kubelet_port)
+        || config.cluster.pod_cidr.contains(ip)
+        || config.cluster.service_cidr.contains(ip)
+}
+
+fn declares(pod: &Pod, port: u16) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    containers.flat_map(|container| container.ports.iter().flatten()).any(|declared| {
+        declared.container_port == i32::from(port)
+            && matches!(declared.protocol.as_deref(), None | Some("TCP"))
+    })
+}
+
+/// Carries what pods send to the Service `kubernetes` to the API server, as it is: their TLS ends there.
+async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
+    let slots = Arc::new(Semaphore::new(API_CONNECTIONS));
+    loop {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                warn!(%error, "accepting a connection to the Service kubernetes failed");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let Ok(slot) = slots.clone().try_acquire_owned() else { continue };
+        let tunnel = tunnel.clone();
+        // Ends with its connection; when the node stops, the tunnel and with it every stream is cut.
+        tokio::spawn(async move {
+            let _slot = slot;
+            let _ = stream.set_nodelay(true);
+            match tunnel.dial(APISERVER).await {
+                Ok(remote) => {
+                    if let Err(error) = base_net::relay(stream, remote).await {
+                        debug!(%error, "connection of a pod to the API server was cut");
+                    }
+                }
+                Err(error) => debug!(%error, "no way to the API server for a pod"),
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_tunnel_reaches_the_kubelet_pods_and_services_only() {
+        let config = NodeConfig::new("n", "/data", "https://server");
+        let node = "172.31.240.10".parse().unwrap();
+        let ports = json!([{"containerPort": 9443}, {"containerPort": 22, "protocol": "UDP"}]);
+        let webhook = json!({"spec": {"containers": [{"name": "main", "ports": ports}]}});
+        let host_pods = [Arc::new(serde_json::from_value::<Pod>(webhook).unwrap())];
+        for (to, allowed) in [
+            ("127.0.0.1:10250", true),
+            ("172.31.240.10:10250", true),
+            ("172.31.240.10:9443", true),
+            ("10.244.3.4:8080", true),
+            ("10.96.0.50:443", true),
+            ("127.0.0.1:22", false),
+            ("127.0.0.1:9443", false),
+            ("172.31.240.10:22", false),
+            ("172.31.240.11:10250", false),
+            ("169.254.169.254:80", false),
+            ("192.0.2.1:443", false),
+            ("[::ffff:10.244.3.4]:80", false),
+        ] {
+            assert_eq!(is_allowed(to.parse().unwrap(), node, &config, &host_pods), allowed, "{to}");
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! An HTTP proxy that wants a password, and alone knows where `gateway.invalid` is.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread;
+
+use anyhow::Result;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::JoinCommand;
+
+pub const PASSWORD: &str = "open-sesame";
+
+/// `command` for a machine that has no other way to the gateway.
+pub fn through(command: &JoinCommand, password: &str) -> Result<JoinCommand> {
+    let listener = TcpListener::bind((command.gateway()?, 0))?;
+    let url = format!("http://ann:{password}@{}", listener.local_addr()?);
+    let gateway = command.value("--server")?.trim_start_matches("https://").to_owned();
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let gateway = gateway.clone();
+            thread::spawn(move || serve(&client, &gateway));
+        }
+    });
+    Ok(command.with("--server", "https://gateway.invalid:6443")?.and("--proxy", &url))
+}
+
+fn serve(mut client: &TcpStream, gateway: &str) -> io::Result<()> {
+    let lines = BufReader::new(client).lines().map_while(Result::ok);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let password = format!("Proxy-Authorization: Basic {}", STANDARD.encode(format!("ann:{PASSWORD}")));
+    if !head.contains(&password) || head[0] != "CONNECT gateway.invalid:6443 HTTP/1.1" {
+        return client.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
+    }
+    let server = TcpStream::connect(gateway)?;
+    client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+    thread::scope(|scope| {
+        for (mut from, mut to) in [(client, &server), (&server, client)] {
+            scope.spawn(move || {
+                let _ = io::copy(&mut from, &mut to);
+                to.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    Ok(())
+}
