@@ -171,16 +171,12 @@ impl Underlay {
         self.round += 1;
         let mut changed = false;
         for (name, to, reach) in due {
-            let before = reach.by_vxlan;
+            let before = (reach.by_vxlan, reach.tries_vxlan);
             reach.record(!silent.contains(&to), own.base() < to);
             reach.round = self.round;
-            if self.mode == Mode::Auto && reach.by_vxlan != before {
-                info!(
-                    node = name,
-                    vxlan = reach.by_vxlan,
-                    "no answer from a node's pod network; trying the other way"
-                );
-                changed = true;
+            changed |= self.mode == Mode::Auto && (reach.by_vxlan, reach.tries_vxlan) != before;
+            if self.mode == Mode::Auto && reach.by_vxlan != before.0 {
+                info!(node = name, vxlan = reach.by_vxlan, "found a way to a node's pods");
             }
         }
         Ok(changed)

@@ -29,10 +29,9 @@ impl Plan {
                 && (cluster_cidr.covers(cidr) || !cluster_cidr.covers(ours))
         };
         for (name, peer) in peers {
-            let shuns_routes = match mode {
-                Mode::Auto => underlay.reach.get(name).is_some_and(|reach| reach.by_vxlan),
-                Mode::Routes => false,
-                Mode::Vxlan => true,
+            let (by_vxlan, tries_vxlan) = match underlay.reach.get(name).filter(|_| mode == Mode::Auto) {
+                Some(reach) => (reach.by_vxlan, reach.tries_vxlan),
+                None => (mode == Mode::Vxlan, mode == Mode::Vxlan),
             };
             let of = |family| {
                 peer.addresses
@@ -43,12 +42,18 @@ impl Plan {
             for cidr in peer.pod_cidrs.iter().filter(is_plausible) {
                 unmasked.push(*cidr);
                 let beside = of(cidr.family()).find(|one| on_link.iter().any(|subnet| subnet.contains(*one)));
-                if let Some(node) = beside.filter(|_| !shuns_routes) {
-                    forwarding.routes.insert(*cidr, Route::Via(node));
-                    unmasked.push(node.into());
-                } else if let Some(node) = of(Family::of(address)).next().filter(|_| mode != Mode::Routes) {
+                unmasked.extend(beside.filter(|_| !by_vxlan).map(Subnet::from));
+                let remote = of(Family::of(address)).next().filter(|_| mode != Mode::Routes);
+                let way = |by_vxlan: bool| {
+                    beside.filter(|_| !by_vxlan).map(Route::Via).or(remote.map(|_| Route::Vxlan))
+                };
+                let (taken, tried) = (way(by_vxlan), way(tries_vxlan));
+                forwarding.routes.extend(taken.map(|route| (*cidr, route)));
+                forwarding
+                    .routes
+                    .extend(tried.filter(|_| tried != taken).map(|route| (cidr.base().into(), route)));
+                if let Some(node) = remote.filter(|_| [taken, tried].contains(&Some(Route::Vxlan))) {
                     let mac = mac_of(&peer.pod_cidrs[0]);
-                    forwarding.routes.insert(*cidr, Route::Vxlan);
                     forwarding.neighbours.insert(cidr.base(), mac.clone());
                     forwarding.remotes.insert(mac, node);
                 }

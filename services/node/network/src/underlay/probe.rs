@@ -18,7 +18,11 @@ const MISSES_PER_SEARCH: u32 = 12;
 /// What is known of the way to one node.
 #[derive(Debug)]
 pub(super) struct Reach {
+    /// The way of pods' packets. It changes only to one that has answered: silence may be a firewall's dislike
+    /// of pings, on a network where all else works.
     pub by_vxlan: bool,
+    /// The way of the pings.
+    pub tries_vxlan: bool,
     /// When it was last pinged.
     pub round: u64,
     /// This way has worked, and is not given up for a short silence.
@@ -28,7 +32,7 @@ pub(super) struct Reach {
 
 impl Reach {
     pub fn new(by_vxlan: bool) -> Reach {
-        Reach { by_vxlan, round: 0, proven: by_vxlan, misses: 0 }
+        Reach { by_vxlan, tries_vxlan: by_vxlan, round: 0, proven: by_vxlan, misses: 0 }
     }
 
     /// An answer takes both nodes' ways. The search of the `lower` one is a round longer, so that two searches
@@ -36,8 +40,10 @@ impl Reach {
     pub fn record(&mut self, answered: bool, lower: bool) {
         self.misses = if answered { 0 } else { self.misses.wrapping_add(1) };
         self.proven = answered || (self.proven && !self.is_lost());
-        if !self.proven {
-            self.by_vxlan = self.misses % (MISSES_PER_SEARCH + u32::from(lower)) >= MISSES_ON_ROUTES;
+        if answered {
+            self.by_vxlan = self.tries_vxlan;
+        } else if !self.proven {
+            self.tries_vxlan = self.misses % (MISSES_PER_SEARCH + u32::from(lower)) >= MISSES_ON_ROUTES;
         }
     }
 
@@ -105,10 +111,13 @@ mod tests {
             let (mut low, mut high) = (Reach::new(false), Reach::new(false));
             (0..head_start).for_each(|_| low.record(false, true));
             for _ in 0..200 {
-                low.record(low.by_vxlan == works && high.by_vxlan == works, true);
-                high.record(low.by_vxlan == works && high.by_vxlan == works, false);
+                low.record(low.tries_vxlan == works && high.tries_vxlan == works, true);
+                high.record(low.tries_vxlan == works && high.tries_vxlan == works, false);
             }
-            assert!(!low.is_in_doubt() && !high.is_in_doubt(), "{works} {head_start}");
+            assert!(
+                [low, high].iter().all(|one| !one.is_in_doubt() && one.by_vxlan == works),
+                "{works} {head_start}"
+            );
         }
     }
 }

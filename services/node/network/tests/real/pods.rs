@@ -186,6 +186,9 @@ fn a_network_that_drops_pods_packets_is_crossed_by_vxlan_or_reported() {
 
     two.host.sh("nft add rule ip cloud check udp dport 4789 drop");
     until("the pair is reported", || !one.probe(brief) && one.underlay.unreachable() == ["other"]);
+    for _ in 0..13 {
+        assert!(!one.probe(brief) && way(&one).contains("roadstead-vx"), "the search moved pods' packets");
+    }
     two.host.sh("nft delete table ip cloud");
     until("the report ends", || one.probe(brief) && one.underlay.unreachable().is_empty());
 }
