@@ -9,6 +9,7 @@ mod clients;
 mod pause;
 mod refusals;
 mod rounds;
+mod soak;
 mod tenancy;
 
 use std::time::{Duration, Instant};

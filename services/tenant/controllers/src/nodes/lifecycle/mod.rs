@@ -76,7 +76,8 @@ impl Controller for NodeLifecycle {
                 let (health, heartbeat) = readiness(change.object);
                 let fresh = Seen { heard: now.mono, health, heartbeat, has_fallen: false };
                 let seen = self.nodes.entry((*header.name).into()).or_insert(fresh);
-                let heard = if seen.heartbeat == heartbeat { seen.heard } else { now.mono };
+                let is_back = seen.health == Health::Silent && health != Health::Silent;
+                let heard = if is_back || seen.heartbeat != heartbeat { now.mono } else { seen.heard };
                 let has_fallen = health != Health::Ready && (seen.has_fallen || seen.health == Health::Ready);
                 *seen = Seen { heard, health, heartbeat, has_fallen };
                 wake(Key::of(res::NODES, change.object));

@@ -1,0 +1,127 @@
+//! Random edits of random workloads on fake nodes, while leaders are killed, and stopped until another leads.
+//!
+//! In the end every workload has what it wants; `history` has seen no pod that should not have been; and deleting the
+//! workloads leaves nothing. `ROADSTEAD_SOAK_SECONDS=600` is the long run.
+
+mod history;
+mod nodes;
+mod workloads;
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use dev_testkit::ApiClient;
+use nix::sys::signal::Signal;
+use rand::prelude::*;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::cells::{ALL, Cells, others, with_cells};
+use crate::eventually;
+use history::History;
+
+const CORE: &str = "/api/v1/namespaces/default";
+const APPS: &str = "/apis/apps/v1/namespaces/default";
+const BATCH: &str = "/apis/batch/v1/namespaces/default";
+const BETWEEN_EDITS: Duration = Duration::from_millis(200);
+const EDITS_PER_FAULT: usize = 20;
+
+#[test]
+fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
+    with_cells("soak::workloads_converge_through_restarts_and_leader_changes", async |cells| {
+        let seconds = std::env::var("ROADSTEAD_SOAK_SECONDS").map_or(Ok(12), |text| text.parse())?;
+        let replicas = ALL.iter().map(|cell| cells.api(*cell)).collect::<Result<_>>()?;
+        let (api, history) = (Api { replicas, current: Cell::new(0) }, History::default());
+        let start = eventually("there is a revision", async || api.revision().await).await?;
+        let soak = async {
+            workloads::prepare(&api).await?;
+            disturb(cells, &api, Duration::from_secs(seconds)).await?;
+            eventually("all is as desired", async || workloads::is_converged(&api).await).await?;
+            eventually("nothing is left", async || workloads::clear(&api).await).await?;
+            eventually("the history is whole", async || history.is_whole()).await
+        };
+        tokio::select! {
+            outcome = soak => outcome?,
+            ended = history.follow(&api, start) => bail!("the history has a gap: {ended:?}"),
+            ended = nodes::run(&api) => bail!("the nodes have stopped: {ended:?}"),
+        }
+        history.check()
+    })
+}
+
+/// However slow the machine, there is a fault of each kind.
+async fn disturb(cells: &mut Cells, api: &Api, time: Duration) -> Result<()> {
+    let (mut random, started, mut faults) = (StdRng::seed_from_u64(6), Instant::now(), 0);
+    while faults < 2 || started.elapsed() < time {
+        let leader = cells.leader().await?;
+        api.current.set(others(leader)[0]);
+        for _ in 0..EDITS_PER_FAULT {
+            tokio::time::sleep(BETWEEN_EDITS).await;
+            workloads::edit(api, &mut random).await?;
+        }
+        // In the middle of what the last edit has set off.
+        tokio::time::sleep(Duration::from_millis(random.random_range(0..40))).await;
+        let restarts = faults % 2 == 0;
+        if restarts { cells.kill(leader) } else { cells.signal(leader, Signal::SIGSTOP) }?;
+        workloads::edit(api, &mut random).await?;
+        eventually("another leads", async || (cells.leader().await? != leader).then_some(()).context("none"))
+            .await?;
+        if restarts { cells.start(leader) } else { cells.signal(leader, Signal::SIGCONT) }?;
+        cells.serves(leader).await?;
+        faults += 1;
+    }
+    println!("{} edits, {faults} leader changes", faults * (EDITS_PER_FAULT + 1));
+    Ok(())
+}
+
+/// The cluster, through a replica that is not being harmed.
+struct Api {
+    replicas: Vec<ApiClient>,
+    current: Cell<usize>,
+}
+
+impl Api {
+    fn client(&self) -> &ApiClient {
+        &self.replicas[self.current.get()]
+    }
+    async fn revision(&self) -> Result<u64> {
+        crate::clients::revision(&self.client().get(&format!("{CORE}/pods")).await?)
+    }
+    async fn list(&self, path: &str) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(self.client().get(path).await?["items"].take())?)
+    }
+    /// That it exists is as good.
+    async fn create(&self, path: &str, object: &Value) -> Result<()> {
+        let (code, answer) = self.client().call(Method::POST, path, Some(object)).await?;
+        ensure!([201, 409].contains(&code), "{path}: {answer}");
+        Ok(())
+    }
+    /// That it is gone is as good, here and in `delete`.
+    async fn patch(&self, path: &str, patch: &Value) -> Result<()> {
+        let request =
+            self.client().request(Method::PATCH, path).header("content-type", "application/merge-patch+json");
+        let answer = request.body(patch.to_string()).send().await?;
+        ensure!([200, 404].contains(&answer.status().as_u16()), "{path}: {}", answer.text().await?);
+        Ok(())
+    }
+    async fn delete(&self, path: &str, mut options: Value) -> Result<()> {
+        (options["apiVersion"], options["kind"]) = (json!("v1"), json!("DeleteOptions"));
+        let (code, answer) = self.client().call(Method::DELETE, path, Some(&options)).await?;
+        ensure!([200, 202, 404].contains(&code), "{path}: {answer}");
+        Ok(())
+    }
+}
+
+fn name(object: &Value) -> &str {
+    object["metadata"]["name"].as_str().unwrap_or_default()
+}
+
+fn is_deleting(object: &Value) -> bool {
+    !object["metadata"]["deletionTimestamp"].is_null()
+}
+
+/// Zero is left out.
+fn number(value: &Value) -> usize {
+    value.as_u64().unwrap_or(0) as usize
+}

@@ -1,0 +1,63 @@
+//! Nodes that exist in the API alone. Pods become ready at once, and those of Jobs succeed.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use super::{Api, CORE, is_deleting, name};
+use crate::eventually;
+
+pub const NODES: usize = 3;
+
+pub async fn run(api: &Api) -> Result<()> {
+    tokio::try_join!(report(api), tend(api)).map(drop)
+}
+
+async fn report(api: &Api) -> Result<()> {
+    for year in 2000.. {
+        let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": format!("{year}-01-01T00:00:00Z")});
+        let status = json!({"status": {"capacity": {"cpu": "8", "pods": "110"}, "allocatable": {"cpu": "8", "pods": "110"}, "conditions": [ready]}});
+        for at in 0..NODES {
+            eventually("a node reports", async || {
+                api.create("/api/v1/nodes", &json!({"metadata": {"name": format!("n{at}")}})).await?;
+                api.patch(&format!("/api/v1/nodes/n{at}/status"), &status).await
+            })
+            .await?;
+        }
+        tokio::time::sleep(Duration::from_secs(5)).await;
+    }
+    Ok(())
+}
+
+async fn tend(api: &Api) -> Result<()> {
+    loop {
+        let pods =
+            api.list(&format!("{CORE}/pods?fieldSelector=spec.nodeName!%3D")).await.unwrap_or_default();
+        // What fails is found again.
+        join_all(pods.iter().map(|pod| tend_pod(api, pod))).await;
+        tokio::time::sleep(Duration::from_millis(150)).await;
+    }
+}
+
+async fn tend_pod(api: &Api, pod: &Value) -> Result<()> {
+    let (path, metadata) = (format!("{CORE}/pods/{}", name(pod)), &pod["metadata"]);
+    if is_deleting(pod) {
+        return api
+            .delete(&path, json!({"gracePeriodSeconds": 0, "preconditions": {"uid": metadata["uid"]}}))
+            .await;
+    }
+    let status = match pod["status"]["phase"].as_str() {
+        Some("Pending") => {
+            let [.., high, low] = crate::clients::revision(pod)?.to_be_bytes();
+            json!({"phase": "Running", "podIP": format!("10.1.{high}.{low}"), "conditions": [{"type": "Ready", "status": "True"}]})
+        }
+        Some("Running") if pod["spec"]["restartPolicy"] == "Never" => {
+            json!({"phase": "Succeeded", "conditions": []})
+        }
+        _ => return Ok(()),
+    };
+    let patch = json!({"metadata": {"resourceVersion": metadata["resourceVersion"]}, "status": status});
+    api.patch(&format!("{path}/status"), &patch).await
+}
