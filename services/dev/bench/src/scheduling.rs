@@ -43,6 +43,8 @@ pub struct Scheduling {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Workload {
     Basic,
+    /// The same while no pod is reported as running, which is how upstream measures.
+    Unacknowledged,
     AntiAffinity,
     Affinity,
     Spreading,
@@ -79,7 +81,7 @@ impl Workload {
 
         let before = ticks()?;
         create_all(&api, PODS, (0..count).map(|number| self.measured_pod(number))).await?;
-        let creating = ticks()? - before;
+        let creating = at_rest(ticks).await? - before;
         // Nodes as late as can be: they send no heartbeats, and are taken for dead in under a minute.
         add_nodes(&api, count).await?;
         let (each, cpu) = match self {
@@ -91,9 +93,9 @@ impl Workload {
             |at: usize| pod(&format!("low{at}"), cpu, json!({"nodeName": format!("n{}", at % count)}));
         create_all(&api, PODS, (0..each * count).map(resident)).await?;
 
-        let before = ticks()?;
+        let before = at_rest(ticks).await?;
         let took = tokio::select! {
-            took = release(&api, count) => took?,
+            took = release(&api, count, self != Workload::Unacknowledged) => took?,
             Err(error) = self.churn(&api) => return Err(error.context("churn")),
         };
         let binding = ticks()? - before;
@@ -113,6 +115,7 @@ impl Workload {
     fn title(self) -> (&'static str, &'static str) {
         match self {
             Workload::Basic => ("plain pods", "3000/s"),
+            Workload::Unacknowledged => ("plain pods, none reported as running", ""),
             Workload::AntiAffinity => ("required anti-affinity", "1000/s"),
             Workload::Affinity => ("required affinity", "1000/s"),
             Workload::Spreading => ("topology spreading", "1000/s"),
@@ -152,7 +155,7 @@ impl Workload {
         };
         let mut beat = tokio::time::interval(Duration::from_millis(every_ms));
         beat.tick().await;
-        for round in 0u64.. {
+        for round in 0..u32::MAX {
             let name = format!("churn{round}");
             api.create(PODS, &pod(&name, cpu, json!({"priorityClassName": "high"}))).await?;
             if self == Workload::MixedChurn {
@@ -170,8 +173,20 @@ impl Workload {
     }
 }
 
+/// The cell's CPU time once it has caught up with what was created, or after five seconds.
+async fn at_rest(ticks: impl Fn() -> Result<u64>) -> Result<u64> {
+    for _ in 0..50 {
+        let before = ticks()?;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        if ticks()? == before {
+            break;
+        }
+    }
+    ticks()
+}
+
 /// How long the held pods take to be bound.
-async fn release(api: &ApiClient, count: usize) -> Result<Duration> {
+async fn release(api: &ApiClient, count: usize, acknowledged: bool) -> Result<Duration> {
     let from = api.get(&format!("{PODS}?limit=1")).await?;
     let from = from["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
     let path = format!("{PODS}?watch=true&labelSelector=app%3Dweb&resourceVersion={from}");
@@ -187,7 +202,7 @@ async fn release(api: &ApiClient, count: usize) -> Result<Duration> {
     api.create("/api/v1/namespaces/kube-system/configmaps", &map).await?;
     tokio::select! {
         all = follow(events, count, bound) => all.map(|()| started.elapsed()),
-        Err(error) = kubelets => Err(error),
+        Err(error) = kubelets, if acknowledged => Err(error),
     }
 }
 

@@ -119,7 +119,7 @@ impl Registry {
                 }
                 new
             }
-            _ => self.patched(ctx, &Shape::of(resource), &current, patch)?,
+            _ => self.patched(ctx, &Shape::of(resource), current, patch)?,
         };
         if matches!(patch, Patch::Strategic(_)) {
             // It can't say what kind the object is.
@@ -146,11 +146,11 @@ impl Registry {
         &self,
         ctx: &Context,
         shape: &Shape<'_>,
-        current: &Document,
+        current: Document,
         patch: &Patch,
     ) -> Result<Document, Status> {
         let Shape { message, schema } = *shape;
-        let before = Value::Object(current.0.clone());
+        let before = current.into_value();
         let merged = || match patch {
             Patch::Json(operations) => {
                 api_patch::json_patch(&before, operations).map_err(|cause| patch_status(&cause))

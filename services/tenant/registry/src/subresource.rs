@@ -104,7 +104,8 @@ impl Registry {
                 return self.scale(ctx, resource, namespace, name, &mut make).await;
             }
             let mut make = |before: &Document| {
-                self.patched(ctx, &shape, before, patch).map(|new| self.written_scale(ctx, before, new))
+                let new = self.patched(ctx, &shape, before.clone(), patch)?;
+                Ok(self.written_scale(ctx, before, new))
             };
             return self.scale(ctx, resource, namespace, name, &mut make).await;
         }

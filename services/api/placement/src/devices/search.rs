@@ -227,11 +227,14 @@ impl<'a> Search<'a> {
         let Some(alternatives) = requests.get(request) else { return Ok(true) };
         for (at, wanted) in alternatives.iter().enumerate() {
             self.steps.take(1 + self.picks.len())?;
-            if !self.options.contains_key(&(request, at)) {
-                let options = self.options_for(wanted)?;
-                self.options.insert((request, at), Rc::new(options));
-            }
-            let options = self.options[&(request, at)].clone();
+            let options = match self.options.get(&(request, at)) {
+                Some(known) => known.clone(),
+                None => {
+                    let options = Rc::new(self.options_for(wanted)?);
+                    self.options.insert((request, at), options.clone());
+                    options
+                }
+            };
             let count = wanted.count().unwrap_or(options.picks.len());
             let in_claim = self.picks.iter().filter(|pick| pick.wanted.is_of(wanted.claim)).count();
             let room = (DEVICES_PER_CLAIM - in_claim).min(DEVICES_PER_POD - self.picks.len());

@@ -4,11 +4,12 @@
 //! or one to be made for the node. The writes that follow are the scheduler's ([`VolumeWrite`]).
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use crate::change::Change;
 use crate::model::{NodeFacts, NodeInfo, PodInfo};
 use crate::plugins::{Ask, Refusal, Verdict};
-use crate::storage::{ClaimInfo, Name, Storage, VolumeInfo};
+use crate::storage::{Attachment, ClaimInfo, Name, Storage, VolumeInfo};
 
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
 const ELSEWHERE: &str = "node(s) didn't match PersistentVolume's node affinity";
@@ -24,10 +25,14 @@ pub enum VolumeWrite {
     Provision { claim: Name, node: String },
 }
 
-/// The pod's claims, looked up once.
+/// The pod's claims, and what would otherwise be searched for again on every node.
 #[derive(Debug, Default)]
 pub(crate) struct Volumes<'a> {
     pub claims: Vec<(Name, &'a ClaimInfo)>,
+    /// Volumes that are nobody's, or meant for one of the claims.
+    open: Vec<(&'a String, &'a VolumeInfo)>,
+    /// By node.
+    pub attachments: HashMap<&'a str, Vec<&'a Attachment>>,
 }
 
 impl<'a> Volumes<'a> {
@@ -76,7 +81,14 @@ impl<'a> Volumes<'a> {
                 return Err(format!("persistentvolume {:?} not found", claim.volume));
             }
         }
-        Ok(Volumes { claims })
+        let is_ours = |(name, _): &(Name, String)| claims.iter().any(|(own, _)| own == name);
+        let open =
+            storage.volumes.iter().filter(|(_, volume)| volume.claim.as_ref().is_none_or(is_ours)).collect();
+        let mut attachments: HashMap<&str, Vec<&Attachment>> = HashMap::new();
+        for one in storage.attachments.values() {
+            attachments.entry(&one.node).or_default().push(one);
+        }
+        Ok(Volumes { claims, open, attachments })
     }
 }
 
@@ -120,7 +132,7 @@ pub(crate) fn choose(
                 refuse(NONE_TO_BIND);
                 continue;
             }
-        } else if let Some(volume) = matching(name, claim, storage, node, &taken) {
+        } else if let Some(volume) = matching(name, claim, volumes, storage, node, &taken) {
             taken.push(volume);
             let (volume, claim_name) = (volume.to_owned(), name.clone());
             writes.push(VolumeWrite::Bind { volume, claim: claim_name, uid: claim.uid.clone() });
@@ -138,12 +150,13 @@ pub(crate) fn choose(
 fn matching<'a>(
     name: &Name,
     claim: &ClaimInfo,
-    storage: &'a Storage,
+    volumes: &Volumes<'a>,
+    storage: &Storage,
     node: &NodeFacts,
     taken: &[&str],
 ) -> Option<&'a str> {
     let mut best: Option<(i64, &str)> = None;
-    for (volume_name, volume) in &storage.volumes {
+    for (volume_name, volume) in volumes.open.iter().copied() {
         let for_claim = match &volume.claim {
             Some((other, uid)) if other == name && (uid.is_empty() || *uid == claim.uid) => true,
             Some(_) => continue,

@@ -4,7 +4,8 @@ use std::collections::{HashMap, HashSet};
 
 use crate::change::Change;
 use crate::model::{NodeInfo, PodInfo};
-use crate::plugins::{Ask, Refusal, Verdict, volume_binding};
+use crate::plugins::volume_binding::{self, Volumes};
+use crate::plugins::{Ask, Refusal, Verdict};
 use crate::storage::Storage;
 
 pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
@@ -21,7 +22,7 @@ pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
         }
     }
     let Some(here) = here.filter(|here| !here.limits.is_empty()) else { return Ok(()) };
-    let attached = attached(node, storage);
+    let attached = attached(node, volumes, storage);
     wanted.retain(|volume| !attached.contains(volume));
     let mut counts: HashMap<&str, i64> = HashMap::new();
     wanted.iter().for_each(|(driver, _)| *counts.entry(driver).or_default() += 1);
@@ -36,12 +37,12 @@ pub(crate) fn filter(ask: &Ask<'_>, node: &NodeInfo) -> Verdict {
 }
 
 /// By pods that are there, and volumes that are still attached though their pods left.
-fn attached<'a>(node: &NodeInfo, storage: &'a Storage) -> HashSet<(&'a str, String)> {
+fn attached<'a>(node: &NodeInfo, volumes: &Volumes<'a>, storage: &'a Storage) -> HashSet<(&'a str, String)> {
     let of_pod = |pod: &PodInfo| -> Vec<(&'a str, String)> {
         let claims = pod.needs.claims.iter();
         claims.filter_map(|claim| storage.attachable(&(pod.namespace.clone(), claim.name.clone()))).collect()
     };
-    let still = storage.attachments.values().filter(|one| one.node == node.name).filter_map(|one| {
+    let still = volumes.attachments.get(node.name.as_str()).into_iter().flatten().filter_map(|one| {
         let (_, handle) = storage.volumes.get(&one.volume)?.csi.as_ref()?;
         Some((one.attacher.as_str(), handle.clone()))
     });

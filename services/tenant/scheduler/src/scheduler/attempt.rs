@@ -38,10 +38,10 @@ impl Scheduler {
             telling.deferred = Some(pod);
         } else if !self.knows_enough(&pod) {
             self.waiting.put_back(&key);
-        } else if pod.device_claims.is_empty() {
+        } else if pod.device_claims.is_empty() && pod.needs.claims.is_empty() {
             self.decide_about(key, &pod, now);
         } else {
-            // A search for devices may take a second, and cannot yield.
+            // A search for devices or volumes may take a second, and cannot yield.
             base_turns::aside(|| self.decide_about(key, &pod, now)).await;
         }
         true

@@ -26,7 +26,7 @@ const SCHEDULER: &str = "kube-scheduler";
 /// Bindings and status writes under way at a time: 3,000 a second even if a commit takes 80 ms.
 const WRITES_AT_ONCE: usize = 256;
 /// How long each part of a round may go on before others get their turn: thousands of clusters share the process.
-const TAKING_IN: Duration = Duration::from_millis(2);
+const TAKING_IN: Duration = Duration::from_millis(3);
 const DECIDING: Duration = Duration::from_millis(5);
 const RECORDING: Duration = Duration::from_millis(1);
 
