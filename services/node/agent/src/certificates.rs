@@ -222,7 +222,7 @@ mod tests {
         std::fs::write(&kept, join::join_pem(&old)).unwrap();
         let identity = Arc::new(Identity::default());
         identity.set(&old).unwrap();
-        let target = Target::parse(&config.server, None).unwrap();
+        let target = Target::of(&config).unwrap();
         let client =
             Connector::trusting(target, ca.cert_pem(), Some(identity.clone())).unwrap().client(None).unwrap();
         let shown = async || client.request_text(http::Request::new(Vec::new())).await.unwrap();

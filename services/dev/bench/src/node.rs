@@ -1,0 +1,192 @@
+//! One real node: how fast its pods start, what its agent costs, what the tunnel adds to an exec. Needs root.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{ApiClient, Fleet, Options};
+use futures::StreamExt;
+use hdrhistogram::Histogram;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+
+use crate::load::micros;
+use crate::rows::millis;
+use crate::table::Row;
+
+const PODS: &str = "/api/v1/namespaces/default/pods";
+
+/// For the last statuses and events to be written before the agent counts as idle.
+const SETTLE: Duration = Duration::from_secs(3);
+
+#[derive(Debug, clap::Args)]
+pub struct Node {
+    /// Pods that start on a real node at two a second
+    #[arg(long, default_value_t = 40, value_parser = crate::at_least_one)]
+    node_steady: usize,
+    /// Pods that start there at once
+    #[arg(long, default_value_t = 30, value_parser = crate::at_least_one)]
+    node_burst: usize,
+    /// Seconds for which the agent is watched with all of them running
+    #[arg(long, default_value_t = 30, value_parser = crate::at_least_one)]
+    node_idle: usize,
+    /// Commands run in a pod, each way
+    #[arg(long, default_value_t = 30, value_parser = crate::at_least_one)]
+    node_execs: usize,
+}
+
+impl Node {
+    pub async fn figures(&self, binary: &Path) -> Result<Vec<Row>> {
+        let fleet = Fleet::start_binary(binary, Options { nodes: 1, ..Options::default() })?;
+        let api = ApiClient::new(&fleet.kubeconfig()?)?;
+        let steady = start(&api, "steady", self.node_steady, Duration::from_millis(500)).await?;
+        let began = Instant::now();
+        start(&api, "burst", self.node_burst, Duration::ZERO).await?;
+        let mut rows = vec![
+            Row::new(
+                format!("pod create to Running, {} at 2/s, p50", self.node_steady),
+                millis(steady.value_at_quantile(0.5)),
+                "330 ms",
+            ),
+            Row::new("the same, p99", millis(steady.value_at_quantile(0.99)), "500 ms"),
+            Row::new(
+                format!("{} pods at once to Running", self.node_burst),
+                millis(micros(began.elapsed())),
+                "under 4 s",
+            ),
+        ];
+        rows.extend(self.idle(&fleet).await?);
+        rows.extend(self.execs(&fleet, &api).await?);
+        Ok(rows)
+    }
+
+    async fn idle(&self, fleet: &Fleet) -> Result<[Row; 2]> {
+        let agent = *fleet.children("node")?.first().context("no process of the node")?;
+        tokio::time::sleep(SETTLE).await;
+        let before = cpu_ticks(agent)?;
+        tokio::time::sleep(Duration::from_secs(self.node_idle as u64)).await;
+        let percent = (cpu_ticks(agent)? - before) as f64 / self.node_idle as f64;
+        let status = std::fs::read_to_string(format!("/proc/{agent}/status"))?;
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+        let mib = kib.context("no VmRSS")?.parse::<f64>()? / 1024.0;
+        let pods = self.node_steady + self.node_burst;
+        Ok([
+            Row::new(
+                format!("node agent with {pods} pods, resident"),
+                format!("{mib:.1} MiB"),
+                "under 60 MiB",
+            ),
+            Row::new(
+                format!("the same, of a core over {} s", self.node_idle),
+                format!("{percent:.2} %"),
+                "under 1 %",
+            ),
+        ])
+    }
+
+    /// The two ways take turns, each with a new connection and the same token.
+    async fn execs(&self, fleet: &Fleet, api: &ApiClient) -> Result<[Row; 2]> {
+        let binding = json!({
+            "metadata": { "name": "bench" },
+            "roleRef": { "kind": "ClusterRole", "name": "cluster-admin" },
+            "subjects": [{ "kind": "ServiceAccount", "namespace": "default", "name": "default" }],
+        });
+        api.create("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", &binding).await?;
+        let token = api
+            .create("/api/v1/namespaces/default/serviceaccounts/default/token", &json!({ "spec": {} }))
+            .await?;
+        let token = token["status"]["token"].as_str().context("no token")?;
+        let pod = api.get(&format!("{PODS}/steady-0")).await?;
+        let node = pod["status"]["hostIP"].as_str().context("no address of the node")?;
+        let config = fleet.kubeconfig()?;
+        let ways = [
+            (
+                format!("{node}:10250"),
+                format!("wss://{node}/exec/default/steady-0/main?command=true&output=1"),
+            ),
+            (
+                config.address.to_string(),
+                format!("wss://{}{PODS}/steady-0/exec?command=true&stdout=true", config.server_name),
+            ),
+        ];
+        let tls = base_net::tls::client(&config.ca_pem, None, &["http/1.1"])?.into();
+        let mut times = [Histogram::<u64>::new(3)?, Histogram::new(3)?];
+        for _ in 0..self.node_execs {
+            for ((address, url), times) in ways.iter().zip(&mut times) {
+                let began = Instant::now();
+                tokio::time::timeout(Duration::from_secs(30), exec(&tls, address, url, token))
+                    .await?
+                    .context(url.clone())?;
+                times.record(micros(began.elapsed()))?;
+            }
+        }
+        let [direct, tunnelled] = times.map(|times| times.value_at_quantile(0.5));
+        Ok([
+            Row::new(format!("exec at the kubelet's own port, {}, p50", self.node_execs), millis(direct), ""),
+            Row::new("the same through API server and tunnel", millis(tunnelled), "under 15 ms more"),
+        ])
+    }
+}
+
+/// Creates pods `apart` from each other; gives the times from each request until a watch shows the pod Running.
+async fn start(api: &ApiClient, prefix: &str, count: usize, apart: Duration) -> Result<Histogram<u64>> {
+    let watch = api.request(reqwest::Method::GET, &format!("{PODS}?watch=true&labelSelector=set={prefix}"));
+    let mut watch =
+        watch.timeout(apart * count as u32 + Duration::from_secs(120)).send().await?.error_for_status()?;
+    let creates = (0..count).map(|number| async move {
+        tokio::time::sleep(apart * number as u32).await;
+        let (name, began) = (format!("{prefix}-{number}"), Instant::now());
+        let spec = json!({ "containers": [{ "name": "main", "image": "roadstead.local/demo:1" }] });
+        api.create(PODS, &json!({ "metadata": { "name": name, "labels": { "set": prefix } }, "spec": spec }))
+            .await?;
+        anyhow::Ok((name, began))
+    });
+    let seen = async {
+        let (mut running, mut buffer) = (HashMap::new(), Vec::new());
+        while running.len() < count {
+            buffer.extend(watch.chunk().await?.context("the watch ended")?);
+            while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                let event: Value = serde_json::from_slice(buffer.drain(..=end).as_slice())?;
+                if event["object"]["status"]["phase"] == "Running" {
+                    let name = event["object"]["metadata"]["name"].as_str().context("no name")?;
+                    running.entry(name.to_owned()).or_insert_with(Instant::now);
+                }
+            }
+        }
+        anyhow::Ok(running)
+    };
+    let (created, running) = tokio::try_join!(futures::future::try_join_all(creates), seen)?;
+    let mut times = Histogram::new(3)?;
+    for (name, began) in created {
+        times.record(micros(running[&name] - began))?;
+    }
+    Ok(times)
+}
+
+/// Returns when the command's status has come.
+async fn exec(tls: &tokio_rustls::TlsConnector, address: &str, url: &str, token: &str) -> Result<()> {
+    let mut request = url.into_client_request()?;
+    request.headers_mut().insert("sec-websocket-protocol", "v5.channel.k8s.io".parse()?);
+    request.headers_mut().insert("authorization", format!("Bearer {token}").parse()?);
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    let name = request.uri().host().context("no host")?.to_owned().try_into()?;
+    let (mut socket, _) = tokio_tungstenite::client_async(request, tls.connect(name, stream).await?).await?;
+    loop {
+        let message = socket.next().await.context("no status")??.into_data();
+        if let Some(status) = message.strip_prefix(&[3]).filter(|status| !status.is_empty()) {
+            let status: Value = serde_json::from_slice(status)?;
+            ensure!(status["status"] == "Success", "{status}");
+            return Ok(());
+        }
+    }
+}
+
+/// Hundredths of a second that a process and the commands it ran have computed for.
+fn cpu_ticks(pid: i32) -> Result<u64> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let fields = stat.rsplit_once(')').context("no name in stat")?.1.split_whitespace();
+    Ok(fields.skip(11).take(4).map(str::parse::<u64>).sum::<Result<_, _>>()?)
+}
