@@ -1,7 +1,8 @@
 //! Runs the pods of one node: what the cluster wants on one side, containerd on the other.
 //!
-//! Start at [`Kubelet::run`]. Each pod has a worker (`worker`) that looks at the runtime (`observed`), decides with
-//! a pure function (`plan`), acts (`execute`) and tells the cluster (`status`). `node` keeps the Node object and its
+//! Start at [`Kubelet::run`]. `pods` knows which pods there are and `admission` which of them may run. Each has a
+//! worker (`lifecycle`) that looks at the runtime, decides with a pure function, acts and tells the cluster; `images`,
+//! `translate` and `resources` turn its spec into what the runtime and the kernel are told. `node` keeps the Node object and its
 //! Lease, `server` answers the API server on port 10250. Beside the workers, `eviction`, `gc`, `storage` and
 //! `shutdown` look after the machine, by the figures of `stats` and the settings of [`MachineConfig`].
 //!
@@ -9,7 +10,7 @@
 //! cluster over the API alone, as `system:node:<name>`.
 //!
 //! Not here: joining a cluster and certificates (`node-agent`), pod addresses and Services (`node-network`,
-//! `node-proxy`), containerd's process (`node-runtime`), static pods, device plug-ins, CPU and memory managers.
+//! `node-proxy`), containerd's process (`node-runtime`), device plug-ins, CPU and memory managers.
 
 mod admission;
 mod cluster;

@@ -4,10 +4,11 @@
 //! ([`super::recall`]).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container, ResourceRequirements};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, ResourceRequirements, Secret};
 use tokio::sync::watch;
 
 use crate::lifecycle::backoff::Backoff;
@@ -25,6 +26,9 @@ pub struct Memory {
     pub images: BTreeMap<String, ImageState>,
     /// Starts that failed, by container name.
     pub failed_starts: BTreeMap<String, Trouble>,
+    /// What variables were last taken from, by name; `None`: it did not exist.
+    pub config_maps: BTreeMap<String, Option<Arc<ConfigMap>>>,
+    pub secrets: BTreeMap<String, Option<Arc<Secret>>>,
     /// Probe results, by container id.
     pub probes: HashMap<String, Probed>,
     /// postStart hooks, by container id; one that failed is remembered beyond its container's end.

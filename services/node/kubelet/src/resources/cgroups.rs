@@ -137,14 +137,9 @@ impl Cgroups {
         self.control_file(&self.pod_path(pod), file).is_some()
     }
 
-    /// Removes the pod's cgroup. What an interrupted start left running in it is killed, so that the next try succeeds.
+    /// Removes the pod's cgroup.
     pub fn remove(&self, pod: &Pod) -> io::Result<()> {
-        let path = self.pod_path(pod);
-        self.remove_path(&path).inspect_err(|_| {
-            if let Some(folder) = self.control_file(&path, "pids.max").as_deref().and_then(Path::parent) {
-                kill_below(folder);
-            }
-        })
+        self.remove_or_kill(&self.pod_path(pod))
     }
 
     /// Removes the cgroup of a pod whose class nobody knows any more.
@@ -155,7 +150,8 @@ impl Cgroups {
 
     /// Removes all that is below the root, and the root: for a node that goes away.
     pub fn remove_all(&self) -> io::Result<()> {
-        if self.root.is_empty() { self.remove_path("/kubepods") } else { self.remove_path(&self.root) }
+        self.remove_or_kill(&format!("{}/kubepods", self.root))?;
+        if self.root.is_empty() { Ok(()) } else { self.remove_path(&self.root) }
     }
 
     fn set_limits(&self, path: &str, limits: PodLimits) -> io::Result<()> {
@@ -200,17 +196,26 @@ impl Cgroups {
         Some(mount.join(path.trim_start_matches('/')).join(name)).filter(|file| file.exists())
     }
 
+    /// What an interrupted start or a container with the host's pids left running is killed, for the next try.
+    fn remove_or_kill(&self, path: &str) -> io::Result<()> {
+        self.remove_path(path).inspect_err(|_| {
+            for mount in self.mounts() {
+                kill_below(&mount.join(path.trim_start_matches('/')));
+            }
+        })
+    }
+
     fn remove_path(&self, path: &str) -> io::Result<()> {
-        let mounts: Vec<&PathBuf> = match &self.layout {
+        self.mounts().iter().try_for_each(|mount| remove_tree(&mount.join(path.trim_start_matches('/'))))
+    }
+
+    fn mounts(&self) -> Vec<&PathBuf> {
+        match &self.layout {
             Layout::V1 { hierarchies, unified } => {
                 hierarchies.iter().map(|(mount, _)| mount).chain(unified).collect()
             }
             Layout::V2(mount) => vec![mount],
-        };
-        for mount in mounts {
-            remove_tree(&mount.join(path.trim_start_matches('/')))?;
         }
-        Ok(())
     }
 }
 
@@ -275,14 +280,14 @@ fn make_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
 }
 
 fn kill_below(folder: &Path) {
-    for container in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let processes = read(&container.path().join("cgroup.procs")).unwrap_or_default();
-        // Those of another process namespace read as 0, which would be our own group.
-        for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
-            let killed = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
-            tracing::info!(pid, ?killed, cgroup = %folder.display(), "a process outlived its pod");
-        }
+    let processes = read(&folder.join("cgroup.procs")).unwrap_or_default();
+    // Those of another process namespace read as 0, which would be our own group.
+    for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
+        let killed = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
+        tracing::info!(pid, ?killed, cgroup = %folder.display(), "a process outlived its pod");
     }
+    let below = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    below.filter(|path| path.is_dir()).for_each(|path| kill_below(&path));
 }
 
 /// Removes a cgroup and those below it; they must have no processes.

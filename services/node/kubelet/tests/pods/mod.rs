@@ -43,3 +43,8 @@ fn pods_get_what_they_ask_for() {
 fn a_node_survives() {
     node::on_a_node("pods::a_node_survives", survival::one_blow_after_another);
 }
+
+#[test]
+fn a_full_node_starts_at_once() {
+    node::on_a_node("pods::a_full_node_starts_at_once", survival::the_node_is_filled_at_once);
+}

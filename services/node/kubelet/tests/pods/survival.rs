@@ -5,17 +5,21 @@ use std::time::{Duration, Instant};
 use jiff::SignedDuration;
 use serde_json::json;
 
-use super::node::{Node, container, eventually, id, idle, path};
+use super::node::{Node, command, container, eventually, id, idle, path};
+
+/// For a longer search: how many sets of pods live and die under kubelets that are killed.
+const KILL_ROUNDS: &str = "ROADSTEAD_KILL_ROUNDS";
 
 /// Notes its start, and ends when the test writes `stop`.
-const OBEDIENT: &str = "trap 'exit 0' TERM; note up; until rm /out/stop; do sleep 0.2; done 2> /dev/null";
+const OBEDIENT: &str =
+    "trap 'exit 0' TERM; note up $WORD; until rm /out/stop; do sleep 0.2; done 2> /dev/null";
 
 pub async fn one_blow_after_another(node: &Node) {
     // One probe that is taken for failed would be the end of it.
-    let probe = json!({ "exec": { "command": ["true"] }, "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 100 });
-    let before = node
-        .run("bystander", idle(json!({ "livenessProbe": probe, "readinessProbe": probe }), json!({})))
-        .await;
+    let probe = |script: &str, period_s: u32| json!({ "exec": { "command": command(script) }, "periodSeconds": period_s, "failureThreshold": 1, "timeoutSeconds": 100 });
+    let liveness = probe("if rm /out/hold; then note held; exec sleep 60; fi", 1);
+    let probes = json!({ "livenessProbe": liveness, "readinessProbe": probe("true", 1000) });
+    let before = node.run("bystander", idle(probes, json!({}))).await;
     let since = Instant::now();
     let untouched = async |by: &str| {
         node.change("bystander", json!({})).await;
@@ -25,7 +29,9 @@ pub async fn one_blow_after_another(node: &Node) {
     };
     containerd_is_killed(node).await;
     untouched("the end of containerd").await;
-    the_kubelet_is_killed_in_every_phase(node).await;
+    for round in 0..std::env::var(KILL_ROUNDS).map_or(1, |rounds| rounds.parse().unwrap()) {
+        the_kubelet_is_killed_in_every_phase(node, round).await;
+    }
     untouched("ends of the kubelet").await;
     the_api_server_is_away_for_an_hour(node).await;
     untouched("an hour alone").await;
@@ -33,12 +39,13 @@ pub async fn one_blow_after_another(node: &Node) {
     untouched("clock and disk").await;
     tokio::join!(a_container_hangs(node), a_sandbox_dies(node));
     untouched("its neighbours' troubles").await;
-    the_node_is_filled_at_once(node).await;
-    untouched("a burst").await;
 }
 
 async fn containerd_is_killed(node: &Node) {
     node.run("meanwhile", json!({ "containers": [container("main", OBEDIENT, json!({}))] })).await;
+    // In the middle of a probe.
+    node.write("out/bystander/hold", "");
+    node.notes("bystander", "held").await;
     // These are the processes of the test's own namespace.
     node.shell("kill -KILL $(grep -lsx containerd /proc/[0-9]*/comm | cut -d/ -f3)");
     node.write("out/meanwhile/stop", "");
@@ -46,12 +53,12 @@ async fn containerd_is_killed(node: &Node) {
     remove(node, "meanwhile").await;
 }
 
-async fn the_kubelet_is_killed_in_every_phase(node: &Node) {
+async fn the_kubelet_is_killed_in_every_phase(node: &Node, round: u64) {
     let inits = [container("init", "true", json!({}))];
     let spec = idle(json!({}), json!({ "initContainers": inits, "terminationGracePeriodSeconds": 1 }));
     // Each kubelet lives longer than the last, and meets pods of every age.
-    let lives_ms = [20, 50, 90, 140, 200, 300];
-    let names = lives_ms.map(|life_ms| format!("cut-{life_ms}"));
+    let lives_ms = [20, 50, 90, 140, 200, 300].map(|life_ms| life_ms * (1 + round % 5));
+    let names = lives_ms.map(|life_ms| format!("cut-{round}-{life_ms}"));
     let live_for = async |life_ms| {
         tokio::time::sleep(Duration::from_millis(life_ms)).await;
         node.kill_kubelet().await;
@@ -87,12 +94,13 @@ async fn the_kubelet_is_killed_in_every_phase(node: &Node) {
 
 async fn the_api_server_is_away_for_an_hour(node: &Node) {
     let volumes = json!([{ "name": "token", "projected": { "sources": [{ "serviceAccountToken": { "path": "token" } }] } }]);
-    node.run("alone", json!({ "volumes": volumes, "containers": [container("main", OBEDIENT, json!({}))] }))
-        .await;
+    node.api.put("/api/v1/namespaces/blue/configmaps/words", json!({ "data": { "WORD": "kept" } })).await;
+    let main = container("main", OBEDIENT, json!({ "envFrom": [{ "configMapRef": { "name": "words" } }] }));
+    node.run("alone", json!({ "volumes": volumes, "containers": [main] })).await;
     node.api.set_away(true);
     *node.clock.ahead.lock() = (SignedDuration::from_hours(1), Duration::from_secs(3600));
     node.write("out/alone/stop", "");
-    node.notes("alone", "up up").await;
+    node.notes("alone", "up kept up kept").await;
     // What the node lifecycle controller does to the pods of a silent node.
     node.api
         .patch(
@@ -119,7 +127,7 @@ async fn the_clock_is_set_back_while_the_disk_is_full(node: &Node) {
 }
 
 async fn a_container_hangs(node: &Node) {
-    let hook = json!({ "exec": { "command": super::node::command("note hangs; exec sleep 1000") } });
+    let hook = json!({ "exec": { "command": command("note hangs; exec sleep 1000") } });
     let main =
         container("main", "exec sleep 1000", json!({ "lifecycle": { "postStart": hook, "preStop": hook } }));
     node.create("hung", json!({ "containers": [main] })).await;
@@ -154,9 +162,10 @@ async fn a_sandbox_dies(node: &Node) {
     remove(node, "homeless").await;
 }
 
-/// 110 pods, of which one is too many beside the bystander.
-async fn the_node_is_filled_at_once(node: &Node) {
-    let names: Vec<String> = (0..node.config.capacity.pods).map(|number| format!("burst-{number}")).collect();
+/// 110 pods, and one too many.
+pub async fn the_node_is_filled_at_once(node: &Node) {
+    let names: Vec<String> =
+        (0..=node.config.capacity.pods).map(|number| format!("burst-{number}")).collect();
     for name in &names {
         node.create(name, idle(json!({}), json!({}))).await;
     }

@@ -30,6 +30,9 @@ use crate::translate::container::chain;
 /// Content of volumes is looked at this often; upstream's order of magnitude.
 const REFRESH_S: i64 = 60;
 
+/// A refresh that takes longer is left to the next: an API server that hangs must not keep containers from restarting.
+const REFRESH_WITHIN: Duration = Duration::from_secs(15);
+
 /// After a failure of sandboxes and starts.
 const RETRY_S: i64 = 2;
 
@@ -112,10 +115,14 @@ fn trouble(reason: &str, message: impl Into<String>, now: Timestamp, pause_s: i6
 async fn mount_volumes(worker: &mut Worker, pod: &Arc<Pod>) -> bool {
     let shared = worker.shared.clone();
     let now = shared.config.clock.now();
-    let result = shared.volumes.set_up(pod, &*shared.cluster, now).await;
+    let was_ready = matches!(worker.memory.lock().volumes, VolumesState::Ready { .. });
+    let set_up = async { shared.volumes.set_up(pod, &*shared.cluster, now).await.map(drop) };
+    let result = match was_ready {
+        true => tokio::time::timeout(REFRESH_WITHIN, set_up).await.unwrap_or(Ok(())),
+        false => set_up.await,
+    };
     let refresh_at = has_content(pod).then(|| now + SignedDuration::from_secs(REFRESH_S));
     let mut memory = worker.memory.lock();
-    let was_ready = matches!(memory.volumes, VolumesState::Ready { .. });
     match result {
         Ok(_) => {
             memory.volumes = VolumesState::Ready { refresh_at };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fs, io};
 
 use jiff::Timestamp;
@@ -23,6 +24,9 @@ use crate::shared::Shared;
 use crate::translate::container::{self, chain};
 use crate::translate::env::{self, Lookup};
 use crate::translate::{env_file, sandbox};
+
+/// For a ConfigMap or a Secret; after that the API server counts as away.
+const READ_WITHIN: Duration = Duration::from_secs(10);
 
 /// Starts the container `name`, whose predecessor ended at `after`; or leaves in the worker's memory why not.
 pub async fn start(
@@ -50,7 +54,7 @@ pub async fn start(
             mounted.map_err(|cause| unfit(format!("image volume \"{}\": {cause}", volume.name)))?;
         }
         announce(&shared, pod, seen, sandbox).await.map_err(unfit)?;
-        let config = configure(&shared, pod, seen, &container, attempt, &images[0]).await.map_err(unfit)?;
+        let config = configure(worker, pod, seen, &container, attempt, &images[0]).await.map_err(unfit)?;
         let around = super::sandbox::config(&shared, pod, sandbox.attempt).map_err(unfit)?;
         let id = shared.cri.create_container(&sandbox.id, config, around).await;
         let id = id.map_err(|error| ("CreateContainerError", error.message))?;
@@ -88,19 +92,20 @@ async fn announce(shared: &Shared, pod: &Pod, seen: &Observed, sandbox: &Sandbox
 }
 
 async fn configure(
-    shared: &Shared,
+    worker: &Worker,
     pod: &Pod,
     seen: &Observed,
     container: &Container,
     attempt: u32,
     image: &Image,
 ) -> Result<ContainerConfig, String> {
+    let shared = &worker.shared;
     let mut mounted = shared.volumes.mounted(pod.uid()).ok_or("the pod's volumes are not mounted")?;
     for volume in volume::of(shared, pod) {
         mounted.insert(&volume.name, volume.path);
     }
     let ips = shared.pod_ips(pod, seen);
-    let environment = environment(shared, pod, container, &mounted, &ips).await?;
+    let environment = environment(worker, pod, container, &mounted, &ips).await?;
     let hosts_file = shared.volumes.pod_folder(pod.uid()).join("etc-hosts");
     let message_file = message_file(shared, pod, &container.name, attempt);
     let files =
@@ -166,12 +171,13 @@ fn write_hosts(shared: &Shared, pod: &Pod, ips: &[String], file: &Path) -> io::R
 }
 
 async fn environment(
-    shared: &Shared,
+    worker: &Worker,
     pod: &Pod,
     container: &Container,
     mounted: &Mounted,
     ips: &[String],
 ) -> Result<BTreeMap<String, String>, String> {
+    let shared = &worker.shared;
     let mut lookup = Lookup {
         services: env::services(pod, &shared.cluster.services().await),
         addresses: Addresses { host_ips: shared.host_ips(), pod_ips: ips.to_vec() },
@@ -184,11 +190,15 @@ async fn environment(
         .extend(pod.spec().and_then(|spec| spec.resources.as_ref()?.limits.clone()).unwrap_or_default());
     let (maps, secrets) = env::references(container);
     for name in maps {
-        let found = shared.cluster.config_map(pod.namespace(), &name).await?;
+        let answer =
+            tokio::time::timeout(READ_WITHIN, shared.cluster.config_map_now(pod.namespace(), &name)).await;
+        let found = or_last_known(answer, &name, &mut worker.memory.lock().config_maps)?;
         lookup.config_maps.insert(name, found);
     }
     for name in secrets {
-        let found = shared.cluster.secret(pod.namespace(), &name).await?;
+        let answer =
+            tokio::time::timeout(READ_WITHIN, shared.cluster.secret_now(pod.namespace(), &name)).await;
+        let found = or_last_known(answer, &name, &mut worker.memory.lock().secrets)?;
         lookup.secrets.insert(name, found);
     }
     for file in
@@ -204,4 +214,16 @@ async fn environment(
         lookup.files.insert((file.volume_name.clone(), file.path.clone()), text);
     }
     env::environment(pod, container, &lookup)
+}
+
+/// While the cluster does not answer, a container restarts with what its pod was last given.
+fn or_last_known<K: Clone>(
+    answer: Result<Result<Option<Arc<K>>, String>, tokio::time::error::Elapsed>,
+    name: &str,
+    known: &mut BTreeMap<String, Option<Arc<K>>>,
+) -> Result<Option<K>, String> {
+    let answer = answer.unwrap_or_else(|_| Err(format!("no answer from the API server for \"{name}\"")));
+    let found = answer.or_else(|why| known.get(name).cloned().ok_or(why))?;
+    known.insert(name.to_owned(), found.clone());
+    Ok(found.as_deref().cloned())
 }

@@ -98,10 +98,10 @@ async fn run(
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // The first question comes within milliseconds of the start, when few programs listen yet. So the first period is
     // one of grace: a no does not count, and where a yes is awaited it is asked for at short intervals.
-    if delay.is_zero() {
+    if delay.is_zero() && successes == 1 {
         ticks.reset();
         let mut pause = EAGER_PAUSE;
-        while kind != ProbeKind::Liveness && successes == 1 && pause < period {
+        while kind != ProbeKind::Liveness && pause < period {
             if Box::pin(ask(&whom, &question, timeout)).await.is_ok() {
                 tell(true);
                 break;

@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::lifecycle::memory::{Hook, Memory};
 use crate::lifecycle::observed::{Exit, Observed, Seen, State};
 use crate::lifecycle::plan::{Plan, is_ending, is_started};
-use crate::lifecycle::recall;
+use crate::lifecycle::{recall, restart};
 use crate::pod::{PodExt, Role, container_statuses};
 use crate::resources::amounts;
 use crate::resources::qos::qos_class;
@@ -144,7 +144,9 @@ impl Sides<'_> {
                 (self.waiting(None), previous_exit)
             }
             Some((_, State::Running { started })) => (running(*started), previous_exit),
-            Some((one, State::Exited(exit))) if waiting.is_none() => (terminated(one, exit), previous_exit),
+            Some((one, State::Exited(exit))) if waiting.is_none() && !self.is_replaced(role, one) => {
+                (terminated(one, exit), previous_exit)
+            }
             Some((one, State::Exited(exit))) => (self.waiting(waiting), Some((one, exit))),
             _ if self.has_ended() && self.initialised => (never_seen(), previous_exit),
             Some((_, State::Created | State::Unknown)) | None => (self.waiting(waiting), previous_exit),
@@ -195,6 +197,13 @@ impl Sides<'_> {
                 .map(|mounts| mounts.iter().map(mount_status).collect()),
             ..ContainerStatus::default()
         }
+    }
+
+    /// It starts again although its policy may not say so. The API server would hold it to an end that it was told.
+    fn is_replaced(&self, role: Role, one: &Seen) -> bool {
+        let is_of_earlier_run =
+            role != Role::Ephemeral && one.run < restart::current_run(self.pod, self.seen);
+        !self.ending && (is_of_earlier_run || self.memory.replaced.contains(&one.id))
     }
 
     fn has_ended(&self) -> bool {

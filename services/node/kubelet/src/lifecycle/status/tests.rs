@@ -260,3 +260,11 @@ fn an_eviction_outlives_the_kubelet_that_began_it() {
     assert_eq!(second.memory.end, first.memory.end);
     second.check("Failed | Ready ContainersReady | main:ended(0):false");
 }
+
+#[test]
+fn a_container_that_is_replaced_is_never_said_to_have_ended() {
+    let mut changed =
+        case(json!({ "restartPolicy": "Never", "containers": [{ "name": "main" }] })).exited("main", 0);
+    changed.memory.replaced.insert("main-0".into());
+    changed.check("Running | Ready ContainersReady | main:ContainerCreating:false");
+}
