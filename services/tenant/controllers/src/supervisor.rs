@@ -111,7 +111,8 @@ const SLICE: Duration = Duration::from_millis(4);
 /// is planned once for hundreds of their changes, and a small one without any delay.
 const LONG_PLAN: Duration = Duration::from_micros(500);
 const REST_FACTOR: u32 = 10;
-/// A plan also seems long when the process was stopped in it.
+/// A plan also seems long when the process was held up in it. With few pods, that is the likelier reason.
+const FEW_PODS: usize = 200;
 const LONGEST_REST: Duration = Duration::from_millis(500);
 /// Tenants choose deadlines, up to the greatest number there is.
 const LONGEST_WAIT: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -512,7 +513,7 @@ impl Supervisor {
                 let plan = desk.controller.plan(&self.world, &key, now);
                 let took = self.clock.monotonic().saturating_sub(started);
                 spent += took;
-                if took > LONG_PLAN {
+                if took > LONG_PLAN && self.world.count(res::PODS) > FEW_PODS {
                     desk.resting.insert(key.clone(), started + took + (took * REST_FACTOR).min(LONGEST_REST));
                 }
                 if plan.is_nothing() {
