@@ -84,6 +84,9 @@ fn difference(current: &Entries, wanted: &Entries) -> Plan {
             Some(entry) if rules::is_guarded(key) => Expect::At(entry.modified),
             Some(_) => Expect::Any,
         };
+        // Volumes are written right after claims: one that is back before its claim would be released and deleted.
+        let is_storage =
+            after.is_some() && matches!(&*key.collection, "persistentvolumeclaims" | "persistentvolumes");
         let key = key.clone();
         let op = match after {
             None => Op::Delete { key, expect },
@@ -95,7 +98,7 @@ fn difference(current: &Entries, wanted: &Entries) -> Plan {
         };
         let growth_bytes = cost(after) - cost(before);
         plan.growth_bytes += growth_bytes;
-        if growth_bytes > 0 { growing.push(op) } else { plan.ops.push(op) }
+        if growth_bytes > 0 || is_storage { growing.push(op) } else { plan.ops.push(op) }
     }
     plan.ops.append(&mut growing);
     plan

@@ -196,3 +196,11 @@ fn an_undo_brings_back_what_the_deletion_took_along_or_says_why_not() {
         }
     }
 }
+
+#[test]
+fn a_volume_is_never_back_before_its_claim() {
+    let volume = |phase: &str| ("persistentvolumes v", json!({"status": {"phase": phase}}));
+    let past = cluster(&[("persistentvolumeclaims a/c", json!({})), volume("Bound")]);
+    let plan = restore(&cluster(&[volume("Released")]), &past, false, NOW);
+    assert_eq!(said(&plan), "+persistentvolumeclaims a/c, +persistentvolumes v");
+}

@@ -4,24 +4,27 @@
 //! figures are believed only from the node it is bound to. No APIService stands for this API, so a tenant's
 //! metrics-server installs as anywhere, and takes over with its own.
 //!
-//! Source: "Resource metrics pipeline" in the Kubernetes documentation. Not here: watches, protobuf, OpenAPI.
+//! Source: "Resource metrics pipeline" in the Kubernetes documentation. Not here: watches, YAML, protobuf, OpenAPI.
 
 mod scrape;
 
 use std::collections::BTreeSet;
+use std::iter::once;
 use std::sync::{Arc, LazyLock};
 
 use api_kinds::{ResourceInfo, kinds};
 use api_machinery::{Gvk, Gvr, Object, Status};
 use base_clock::rfc3339;
-use http::Method;
+use futures::StreamExt;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Method};
 use serde_json::{Value, json};
 use tenant_registry::{Context, GetOptions, ListOptions};
 
 pub use scrape::Samples;
 use scrape::{Sample, Usage};
 
-use crate::body::Response;
+use crate::body::{self, Response};
 use crate::kubelet::{NODES, PODS};
 use crate::negotiate::{Media, Offer, Shape};
 use crate::pipeline::Call;
@@ -65,40 +68,43 @@ pub fn find(at: &ResourcePath) -> Option<&'static ResourceInfo> {
     RESOURCES.iter().find(|resource| resource.gvr.resource == at.resource)
 }
 
-pub async fn answer(call: &Call, at: &ResourcePath, resource: &ResourceInfo) -> Result<Response, Status> {
+pub async fn answer(
+    call: &Call,
+    at: &ResourcePath,
+    resource: &'static ResourceInfo,
+) -> Result<Response, Status> {
     if !at.subresource.is_empty() || (!resource.namespaced && !at.namespace.is_empty()) {
         return Err(Status::no_route());
     }
     if call.method != Method::GET || !resource.allows(&call.info.verb) {
         return Err(Status::method_not_allowed());
     }
-    let form = call.form(Offer { media: &[Media::Json, Media::Yaml], ..Offer::of(resource) })?;
+    let form = call.form(Offer { media: &[Media::Json], ..Offer::of(resource) })?;
     let shape = form.chosen.shape;
     let subjects = subjects(call, at, resource).await?;
     let nodes: BTreeSet<String> = subjects.iter().map(|(_, node)| node.clone()).collect();
     let samples = scrape::samples(&call.plane, nodes).await;
 
-    let mut items = Vec::new();
-    for chunk in subjects.chunks(OBJECTS_PER_TURN) {
-        let shown =
-            chunk.iter().filter_map(|(object, node)| item(resource, object, samples.get(node)?, shape));
-        items.extend(shown.map(|item| item.to_string()));
-        tokio::task::yield_now().await;
+    let mut items = subjects
+        .into_iter()
+        .filter_map(move |(object, node)| item(resource, &object, samples.get(&node)?, shape))
+        .peekable();
+    if at.named_in_path {
+        let item = items.peek().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
+        if shape != Shape::Table {
+            return encode::finish(&form, 200, item.to_string().into_bytes(), &resource.gvk);
+        }
     }
-    if at.named_in_path && items.is_empty() {
-        return Err(Status::not_found(&resource.gvr, &at.name));
-    }
-    let items = items.join(",");
-    let list = |kind: &str, version: &str| {
-        format!(r#"{{"kind":"{kind}List","apiVersion":"{version}","metadata":{{}},"items":[{items}]}}"#)
-    };
-    let json = match shape {
-        Shape::Table => table(&items),
-        _ if at.named_in_path => items,
-        Shape::Itself => list(&resource.gvk.kind, API_VERSION),
-        Shape::PartialMetadata => list("PartialObjectMetadata", "meta.k8s.io/v1"),
-    };
-    encode::finish(&form, 200, json.into_bytes(), &resource.gvk)
+    // Made as it is sent: items carry their objects' labels, which may be most of the cluster's store.
+    let items = items.enumerate().map(|(at, item)| format!("{}{item}", if at == 0 { "" } else { "," }));
+    let parts = once(list_head(resource, shape)).chain(items).chain(once("]}\n".to_owned()));
+    let parts = futures::stream::iter(parts).then(|part| async move {
+        tokio::task::consume_budget().await;
+        Ok(part.into())
+    });
+    let mut response = Response::new(body::stream(parts));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
 }
 
 /// The Nodes or Pods that are asked about, each with the node that knows its usage.
@@ -174,11 +180,20 @@ fn quantities(usage: Usage) -> Value {
     json!({"cpu": format!("{}n", usage.nanocores), "memory": format!("{}Ki", usage.memory_bytes.div_ceil(1024))})
 }
 
-fn table(rows: &str) -> String {
-    let columns = [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")];
-    let column = |(name, format)| json!({"name": name, "type": "string", "format": format, "description": "", "priority": 0});
-    let columns = json!(columns.map(column));
-    format!(
-        r#"{{"kind":"Table","apiVersion":"meta.k8s.io/v1","metadata":{{}},"columnDefinitions":{columns},"rows":[{rows}]}}"#
-    )
+/// A list up to its first item.
+fn list_head(resource: &ResourceInfo, shape: Shape) -> String {
+    const META: &str = r#""apiVersion":"meta.k8s.io/v1","metadata":{}"#;
+    let kind = &resource.gvk.kind;
+    match shape {
+        Shape::Itself => {
+            format!(r#"{{"kind":"{kind}List","apiVersion":"{API_VERSION}","metadata":{{}},"items":["#)
+        }
+        Shape::PartialMetadata => format!(r#"{{"kind":"PartialObjectMetadataList",{META},"items":["#),
+        Shape::Table => {
+            let columns =
+                [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")];
+            let column = |(name, format)| json!({"name": name, "type": "string", "format": format});
+            format!(r#"{{"kind":"Table",{META},"columnDefinitions":{},"rows":["#, json!(columns.map(column)))
+        }
+    }
 }

@@ -94,3 +94,25 @@ async fn a_tenants_own_servers_take_over() {
         json!({"metric": {"name": "queue"}, "target": {"type": "AverageValue", "averageValue": "10"}});
     scales_to_three(&cluster, json!({"type": "External", "external": external})).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_custom_kind_is_scaled_through_its_subresource() {
+    let cluster = start_paused().await;
+    let version = json!({"name": "v1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}},
+        "subresources": {"scale": {"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"}}});
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "herds.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",
+            "names": {"plural": "herds", "kind": "Herd"}, "versions": [version]}});
+    cluster
+        .create(&Gvr::new("apiextensions.k8s.io", "v1", "customresourcedefinitions"), "", definition)
+        .await;
+    until!("it is served", cluster.get("/apis/example.com/v1/herds").await.is_object());
+    let herds = Gvr::new("example.com", "v1", "herds");
+    let herd = json!({"apiVersion": "example.com/v1", "kind": "Herd", "metadata": {"name": "h"}, "spec": {"size": 9}});
+    cluster.create(&herds, "default", herd).await;
+    let autoscaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
+        "spec": {"scaleTargetRef": {"apiVersion": "example.com/v1", "kind": "Herd", "name": "h"}, "maxReplicas": 3}});
+    cluster.create(&AUTOSCALERS, "default", autoscaler).await;
+    until!("it is within its bounds", cluster.read(&herds, "default", "h").await["spec"]["size"] == 3);
+}
