@@ -52,6 +52,10 @@ const SPREAD_MOST: usize = 64;
 const PURGE_MOST: usize = 128;
 /// Bytes of objects that are counted against a quota before other clusters get their turn.
 const COUNT_BYTES: usize = 256 << 10;
+/// Of all that one round reads as bytes: a budget asks a tenant's server once for each owner of its pods.
+const READ_BYTES: usize = 8 << 20;
+/// Of the message with which such a read is refused.
+const REFUSAL_CHARS: usize = 512;
 
 pub(crate) struct Job {
     pub controller: usize,
@@ -88,7 +92,7 @@ impl Job {
             events: Vec::new(),
             news: Vec::new(),
         };
-        let mut hands = Hands { api, catalog, signer, done };
+        let mut hands = Hands { api, catalog, signer, done, read_room: READ_BYTES };
         for action in actions {
             if let Err(status) = hands.apply(action).await {
                 hands.done.result = Err(status);
@@ -104,6 +108,8 @@ struct Hands {
     catalog: Arc<Catalog>,
     signer: Option<Arc<dyn Signer>>,
     done: Done,
+    /// What is left of [`READ_BYTES`].
+    read_room: usize,
 }
 
 impl Hands {
@@ -183,7 +189,7 @@ impl Hands {
                 self.done.news.push(News::Reviewed { subresource, allowed });
             }
             Action::Read { path } => {
-                let answer = self.api.get_raw(&path).await.map_err(Box::new);
+                let answer = bounded(self.api.get_raw(&path).await, &mut self.read_room);
                 self.done.news.push(News::Read { path, answer });
             }
             Action::Rewrite { of } => {
@@ -432,6 +438,15 @@ impl Hands {
     }
 }
 
+/// What is kept of the answer to a read; its size is taken from `room`.
+fn bounded(answer: Result<Arc<[u8]>, Status>, room: &mut usize) -> Result<Arc<[u8]>, Box<Status>> {
+    let json = answer.map_err(|Status { code, reason, message, .. }| {
+        Status::failure(code, reason.unwrap_or(Reason::Unknown), format!("{message:.REFUSAL_CHARS$}"))
+    })?;
+    *room = room.checked_sub(json.len()).ok_or_else(|| Status::too_large("the answers are too large"))?;
+    Ok(json)
+}
+
 /// A create that got no answer may still be applied, and its name is not known. So the round goes on until the store
 /// has a quorum again and the watch has had time to tell.
 async fn outwait(api: &SharedApi, of: &Gvr, namespace: &str) {
@@ -515,4 +530,21 @@ pub(crate) fn is_namespace_terminating(status: &Status) -> bool {
             .details
             .as_ref()
             .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_keeps_only_so_much_of_what_it_reads() {
+        let mut room = 5;
+        assert_eq!(
+            [3, 3, 2].map(|bytes| bounded(Ok(vec![0; bytes].into()), &mut room).is_ok()),
+            [true, false, true]
+        );
+        let refusal =
+            bounded(Err(Status::failure(404, Reason::NotFound, "x".repeat(9999))), &mut room).unwrap_err();
+        assert_eq!((refusal.is_not_found(), refusal.message.len()), (true, REFUSAL_CHARS));
+    }
 }

@@ -24,7 +24,7 @@ use crate::agenda::{Agenda, Outlook, Timers};
 use crate::catalog::{self, Catalog, Origin, ResourceId, res};
 use crate::cluster::definitions;
 use crate::cluster::endpoint::API_SERVER;
-use crate::controller::{Change, ChangeKind, Controller, Key, Now};
+use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
 use crate::runner::{Done, Job, Signer};
 use crate::source::{Signal, Source};
 use crate::world::World;
@@ -153,6 +153,23 @@ struct Desk {
     api: Option<SharedApi>,
     /// Keys whose last plan took long, and until when they are not planned again.
     resting: HashMap<Key, Duration>,
+    /// Keys whose `Action::Read` has been answered. They keep their worker and are planned first: at the end of the
+    /// queue, thousands could each be holding megabytes from a tenant's server.
+    answered: Vec<Key>,
+}
+
+impl Desk {
+    fn next_key(&mut self, now: Duration) -> Option<Key> {
+        if !self.answered.is_empty() || self.queue.working() >= self.controller.workers() {
+            return self.answered.pop();
+        }
+        loop {
+            let key = self.queue.pop(now)?;
+            let Some(until) = self.resting.get(&key) else { return Some(key) };
+            self.queue.add_at(key.clone(), *until);
+            self.queue.done(&key);
+        }
+    }
 }
 
 struct Supervisor {
@@ -212,6 +229,7 @@ impl Supervisor {
                 queue: Queue::new(Backoff::CONTROLLER),
                 api: None,
                 resting: HashMap::new(),
+                answered: Vec::new(),
             })
             .collect();
         Supervisor {
@@ -500,15 +518,7 @@ impl Supervisor {
             let mut spent = Duration::ZERO;
             while spent < SLICE {
                 let desk = &mut self.desks[at];
-                if desk.queue.working() >= desk.controller.workers() {
-                    break;
-                }
-                let Some(key) = desk.queue.pop(now.mono) else { break };
-                if let Some(until) = desk.resting.get(&key) {
-                    desk.queue.add_at(key.clone(), *until);
-                    desk.queue.done(&key);
-                    continue;
-                }
+                let Some(key) = desk.next_key(now.mono) else { break };
                 let started = self.clock.monotonic();
                 let plan = desk.controller.plan(&self.world, &key, now);
                 let took = self.clock.monotonic().saturating_sub(started);
@@ -585,6 +595,9 @@ impl Supervisor {
             desk.controller.learn(&done.key, news);
         }
         let is_ok = done.result.is_ok();
+        if is_ok && done.news.iter().any(|news| matches!(news, News::Read { .. })) {
+            return desk.answered.push(done.key);
+        }
         match done.result {
             Ok(()) => {
                 // A question that was answered says nothing of whether the write after it fails again.
@@ -644,3 +657,6 @@ const _: fn() = || {
     fn assert_stream<T: Stream + Unpin>() {}
     assert_stream::<Sources>();
 };
+
+#[cfg(test)]
+mod tests;

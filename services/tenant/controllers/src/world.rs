@@ -106,12 +106,14 @@ impl World {
     pub fn owned_by(&self, owner: &Uuid) -> impl Iterator<Item = (&Key, &Arc<Object>)> {
         self.owned.get(owner).into_iter().flatten()
     }
-    /// Objects of one resource that `owner` controls.
-    pub fn controlled_by(&self, of: ResourceId, owner: &Uuid) -> Vec<&Arc<Object>> {
+    /// Objects of one resource that `owner` controls, in its `namespace`: anybody elsewhere can name its uid too.
+    pub fn controlled_by(&self, of: ResourceId, namespace: &str, owner: &Uuid) -> Vec<&Arc<Object>> {
         let text = owner.to_string();
         self.owned_by(owner)
             .filter(|(key, object)| {
-                key.of == of && object.controller().is_some_and(|controller| controller.uid == text)
+                key.of == of
+                    && *key.namespace == *namespace
+                    && object.controller().is_some_and(|controller| controller.uid == text)
             })
             .map(|(_, object)| object)
             .collect()
@@ -373,11 +375,11 @@ mod tests {
         world.saw(PODS, &pod("b", 2, 3, "n1", 8));
         let owner = |byte: u8| Uuid::from_bytes([byte; 16]);
         assert_eq!(world.pods_on("n1").count(), 2);
-        assert_eq!(world.controlled_by(PODS, &owner(9)).len(), 1);
+        assert_eq!(world.controlled_by(PODS, "d", &owner(9)).len(), 1);
         world.saw(PODS, &pod("a", 1, 4, "n2", 8));
         assert_eq!(world.pods_on("n1").count(), 1);
-        assert_eq!(world.controlled_by(PODS, &owner(9)).len(), 0);
-        assert_eq!(world.controlled_by(PODS, &owner(8)).len(), 2);
+        assert_eq!(world.controlled_by(PODS, "d", &owner(9)).len(), 0);
+        assert_eq!(world.controlled_by(PODS, "d", &owner(8)).len(), 2);
         world.deleted(PODS, "d", "a", &owner(1).to_string());
         assert!(world.is_deleting(&pod("a", 1, 4, "n2", 8)));
         let gone = world.listed(PODS, 9, &[]);

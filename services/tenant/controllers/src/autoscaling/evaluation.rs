@@ -27,6 +27,8 @@ const CONFLICTS_PER_PERIOD: u8 = 4;
 const METRICS: usize = 64;
 /// A Scale is a few hundred bytes, and is remembered.
 const SCALE_BYTES: usize = 16 * 1024;
+/// Every autoscaler of a target keeps its selector, which parsed is up to forty times as large.
+const SELECTOR_BYTES: usize = 2048;
 
 const ABLE: &str = "AbleToScale";
 const ACTIVE: &str = "ScalingActive";
@@ -187,6 +189,9 @@ impl<'a> Evaluation<'a> {
         self.state.selector = None;
         if self.metric(METRICS).is_some() {
             return Err(("TooManyMetrics", format!("an autoscaler may have {METRICS} metrics at most")));
+        }
+        if selector.len() > SELECTOR_BYTES {
+            return Err(("InvalidSelector", format!("the selector is longer than {SELECTOR_BYTES} bytes")));
         }
         if selector.is_empty() {
             return Err(("SelectorRequired", "selector is required".to_owned()));

@@ -271,3 +271,14 @@ fn two_autoscalers_of_the_same_pods_stand_still() {
     answer(&mut scene, "b", &[usage(&[50, 50])]);
     assert_eq!(evaluate(&mut scene, &[]), (2, "SucceededGetScale AmbiguousSelector".into()));
 }
+
+#[test]
+fn an_absurd_selector_is_not_kept() {
+    let mut scene = scene(1, json!({}));
+    scene.round(res::AUTOSCALERS, "a");
+    let scale = json!({"spec": {"replicas": 1}, "status": {"selector": "a,".repeat(1024) + "a"}});
+    let news = News::Read { path: String::new(), answer: Ok(scale.to_string().into_bytes().into()) };
+    scene.controller.learn(&scene.key(res::AUTOSCALERS, "a"), &news);
+    scene.round(res::AUTOSCALERS, "a");
+    scene.assert_said("InvalidSelector: the selector is longer");
+}

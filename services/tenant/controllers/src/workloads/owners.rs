@@ -51,8 +51,11 @@ pub(super) fn claim<'a>(
     // Validation refuses a selector of everything; nothing may be done in its name.
     let selector = world.selector(owner).filter(|one| !one.is_everything()).ok_or_else(Plan::nothing)?;
     let matches = |child: &Object| selector.matches(&child.header.labels) && accepts(child);
-    let (own, strays): (Vec<_>, Vec<_>) =
-        world.controlled_by(children, &owner.header.uid).into_iter().partition(|child| matches(child));
+    let namespace = owner.header.namespace.as_deref().unwrap_or_default();
+    let (own, strays): (Vec<_>, Vec<_>) = world
+        .controlled_by(children, namespace, &owner.header.uid)
+        .into_iter()
+        .partition(|child| matches(child));
     if world.is_deleting(owner) {
         return Ok(own);
     }
@@ -69,7 +72,6 @@ pub(super) fn claim<'a>(
     let mut plan = Plan::nothing();
     plan.each(strays.into_iter().map(|child| release(child)));
 
-    let namespace = owner.header.namespace.as_deref().unwrap_or_default();
     let is_orphan =
         |child: &&Arc<Object>| child.controller().is_none() && matches(child) && !world.is_deleting(child);
     let adopt = |child: &Arc<Object>| {

@@ -30,7 +30,7 @@ pub(super) struct Revision {
     /// What pods made from it have in [`HASH`].
     pub label: String,
     number: i64,
-    object: Arc<Object>,
+    pub object: Arc<Object>,
     data: Value,
 }
 

@@ -152,14 +152,12 @@ fn plan_pod(world: &World, key: &Key, pod: &Object) -> Plan {
         return plan;
     }
     let about = convert::regarding(&world.catalog().get(res::PODS).gvk, pod);
-    let own = world.controlled_by(res::RESOURCE_CLAIMS, &pod.header.uid).into_iter();
+    let own = world.controlled_by(res::RESOURCE_CLAIMS, &key.namespace, &pod.header.uid).into_iter();
     let entries = entries(pod);
     // Should a webhook take the annotation off, no claim would be known again and more be made without end.
     let most = (2 * entries.len()).saturating_sub(own.len()).min(CREATES_PER_ROUND);
-    let own: BTreeMap<String, &str> = own
-        .filter(|claim| claim.header.namespace == pod.header.namespace)
-        .filter_map(|claim| Some((entry_of(claim)?, &*claim.header.name)))
-        .collect();
+    let own: BTreeMap<String, &str> =
+        own.filter_map(|claim| Some((entry_of(claim)?, &*claim.header.name))).collect();
     let (mut statuses, mut creates, mut usable) = (Vec::new(), Vec::new(), BTreeMap::new());
     for Entry { name, claim, template } in entries {
         let claim = claim.and_then(|name| world.get(res::RESOURCE_CLAIMS, &key.namespace, &name));

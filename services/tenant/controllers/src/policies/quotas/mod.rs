@@ -15,6 +15,7 @@ use crate::agenda::Timers;
 use crate::catalog::{Catalog, ResourceId, res};
 use crate::controller::{Change, ChangeKind, Controller, Key, News, Now};
 use crate::convert;
+use crate::workloads::pods::burst;
 use crate::world::World;
 
 /// The pause after a count, for each object counted: some ten times what counting it takes.
@@ -32,6 +33,8 @@ struct Count {
     revision: u64,
     used: BTreeMap<String, Quantity>,
     objects: usize,
+    /// Not asked about yet. Each question carries the quota, so a large one takes several rounds.
+    left: BTreeSet<ResourceId>,
     /// Something changed meanwhile, so another has to follow.
     is_outdated: bool,
 }
@@ -83,17 +86,24 @@ impl Controller for Quotas {
         let hard = quota.get("spec.hard").and_then(Value::as_object).cloned().unwrap_or_default();
         let counted: Vec<(&String, ResourceId)> =
             hard.keys().filter_map(|name| Some((name, resource_of(world.catalog(), name)?))).collect();
-        let fresh = Count { revision: object.header.revision, ..Count::default() };
-        if count.is_none() && !counted.is_empty() {
-            if let Some(until) = self.resting_until.get(key).filter(|until| **until > now.mono) {
-                return Plan::after(*until - now.mono);
-            }
-            self.counts.insert(key.clone(), fresh);
-            let resources: BTreeSet<ResourceId> = counted.iter().map(|(_, of)| *of).collect();
-            let ask = |of| Action::Count { of: world.catalog().get(of).gvr.clone(), quota: quota.clone() };
-            return Plan::of(resources.into_iter().map(ask).collect());
+        if count.is_none()
+            && !counted.is_empty()
+            && let Some(until) = self.resting_until.get(key).filter(|until| **until > now.mono)
+        {
+            return Plan::after(*until - now.mono);
         }
-        let count = count.unwrap_or(fresh);
+        let mut count = count.unwrap_or_else(|| Count {
+            revision: object.header.revision,
+            left: counted.iter().map(|(_, of)| *of).collect(),
+            ..Count::default()
+        });
+        if !count.left.is_empty() && count.revision == object.header.revision {
+            let ask = |of| Action::Count { of: world.catalog().get(of).gvr.clone(), quota: quota.clone() };
+            let questions =
+                std::iter::from_fn(|| count.left.pop_first()).take(burst(object)).map(ask).collect();
+            self.counts.insert(key.clone(), count);
+            return Plan::of(questions);
+        }
         let rest = REST_PER_OBJECT.saturating_mul(u32::try_from(count.objects).unwrap_or(u32::MAX));
         self.resting_until.insert(key.clone(), now.mono + rest);
         if count.revision != object.header.revision {

@@ -54,3 +54,12 @@ fn neither_half_a_count_nor_one_older_than_a_charge_is_written() {
     scene.edit(QUOTAS, "q", json!({}));
     assert_eq!(scene.round(QUOTAS, "q"), "again in 1.2ms");
 }
+
+#[test]
+fn a_large_quota_is_counted_resource_by_resource() {
+    let mut scene = scene(json!({"hard": {"pods": "9", "secrets": "9"}, "padding": "x".repeat(1 << 20)}));
+    for wanted in ["count", "count", "update resourcequotas/status q"] {
+        assert_eq!(scene.round_unseen(QUOTAS, "q"), wanted);
+    }
+    assert_eq!(scene.read(QUOTAS, "q")["status"]["used"], json!({"pods": "2", "secrets": "1"}));
+}

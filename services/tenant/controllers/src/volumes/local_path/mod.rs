@@ -42,6 +42,8 @@ const CLASS_AFTER_SECONDS: i64 = 3;
 pub struct LocalPath {
     /// Its volumes, by node.
     volumes: References,
+    /// The same, by claim.
+    claimed: References,
     /// By volume: since when its node is seen to have failed to remove it.
     failed_at: BTreeMap<Key, Duration>,
 }
@@ -57,12 +59,13 @@ impl Controller for LocalPath {
     fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
         let key = Key::of(change.of, change.object);
         match change.of {
-            res::CLAIMS => wake(key),
+            res::CLAIMS => self.claimed.to(&key).chain([key]).for_each(wake),
             res::STORAGE_CLASSES => {
                 let unbound = world.all(res::CLAIMS).filter(|claim| !mentions(claim, "\"volumeName\""));
                 unbound.for_each(|claim| wake(Key::of(res::CLAIMS, claim)));
             }
             res::VOLUMES => {
+                self.claimed.follow(change, |volume| node_of(volume).and_then(|_| claim_of(volume)));
                 let nodes = self.volumes.follow(change, node_of);
                 if !nodes.is_empty() {
                     nodes.into_iter().chain(claim_of(change.object)).chain([key]).for_each(wake);

@@ -13,6 +13,7 @@ use super::{PROVISIONER, node_of};
 use crate::catalog::res;
 use crate::convert;
 use crate::draft::Draft;
+use crate::volumes::claim_of;
 use crate::world::World;
 
 /// What the annotation's key begins with.
@@ -24,7 +25,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// For a volume. It asks to be looked at again only while its node reports a failure, seen `failed_for` ago.
 pub(super) fn plan(world: &World, mut volume: Draft<'_>, failed_for: Duration) -> Plan {
     let Some(node) = node_of(volume.object) else { return Plan::nothing() };
-    if is_to_be_removed(&volume)
+    if is_to_be_removed(world, &volume)
         && let Some(node) = Draft::at(world, &node)
     {
         let key = format!("{REQUEST}{}", volume.name());
@@ -45,7 +46,7 @@ pub(super) fn plan(world: &World, mut volume: Draft<'_>, failed_for: Duration) -
         }
     }
     let mut plan = Plan::nothing();
-    if is_to_be_removed(&volume) && !world.is_deleting(volume.object) {
+    if is_to_be_removed(world, &volume) && !world.is_deleting(volume.object) {
         let resource_version = Some(volume.resource_version().to_owned());
         plan.push(Action::Delete(Deletion {
             resource_version,
@@ -63,7 +64,7 @@ pub(super) fn plan(world: &World, mut volume: Draft<'_>, failed_for: Duration) -
 /// For a Node: drops answers about volumes that are gone, and withdraws requests for those that are to stay.
 pub(super) fn tidy(world: &World, node: &Draft<'_>) -> Plan {
     let obsolete = requests(node).filter(|(name, state)| match Draft::named(world, res::VOLUMES, name) {
-        Some(volume) => !is_to_be_removed(&volume),
+        Some(volume) => !is_to_be_removed(world, &volume),
         None => *state != "delete",
     });
     let removed: Map<String, Value> =
@@ -71,11 +72,17 @@ pub(super) fn tidy(world: &World, node: &Draft<'_>) -> Plan {
     if removed.is_empty() { Plan::nothing() } else { Plan::of(vec![annotate(world, node, removed.into())]) }
 }
 
-/// Taking the uid off `claimRef` is how a released volume is reused; its phase follows a moment later.
-fn is_to_be_removed(volume: &Draft<'_>) -> bool {
+/// A released volume is reused by taking the uid off `claimRef`, by naming another claim there, or by undoing its
+/// claim's deletion; its phase follows a moment later.
+fn is_to_be_removed(world: &World, volume: &Draft<'_>) -> bool {
+    let holds = |claim: Draft<'_>| {
+        claim.uid() == volume.text("spec.claimRef.uid")
+            && ["", volume.name()].contains(&claim.text("spec.volumeName"))
+    };
     volume.text("status.phase") == "Released"
         && volume.text("spec.persistentVolumeReclaimPolicy") == "Delete"
         && !volume.text("spec.claimRef.uid").is_empty()
+        && !claim_of(volume.object).and_then(|claim| Draft::at(world, &claim)).is_some_and(holds)
 }
 
 /// Volumes' names, and how far their removal is.

@@ -136,3 +136,18 @@ fn retain_saves_the_data_at_the_last_moment() {
     scene.edit(res::VOLUMES, VOLUME, retain);
     assert_eq!(removal(&mut scene), (Value::Null, true), "the request is withdrawn");
 }
+
+#[test]
+fn a_released_volume_whose_claim_is_back_keeps_its_data() {
+    for (bound_to, request) in [(VOLUME, Value::Null), ("", Value::Null), ("another", json!("delete"))] {
+        let mut scene = released();
+        scene.put(
+            res::CLAIMS,
+            "c",
+            json!({"metadata": {"uid": &VOLUME[4..]}, "spec": {"volumeName": bound_to}}),
+        );
+        assert_eq!(removal(&mut scene), (request, true), "{bound_to}");
+        scene.remove(res::CLAIMS, "c");
+        assert_eq!(removal(&mut scene), (json!("delete"), true));
+    }
+}

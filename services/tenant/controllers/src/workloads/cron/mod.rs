@@ -46,7 +46,7 @@ impl Controller for CronJobs {
         else {
             return Plan::nothing();
         };
-        let jobs = world.controlled_by(res::JOBS, &object.header.uid).into_iter();
+        let jobs = world.controlled_by(res::JOBS, &key.namespace, &object.header.uid).into_iter();
         // One that is being deleted in the foreground still has pods; one that we deleted ourselves is as good as gone.
         let jobs = jobs.filter(|job| job.header.deleting_since.is_some() || !world.is_deleting(job));
         let jobs = jobs.map(|job| (job, finished(job).map(|(how, _)| how))).collect();

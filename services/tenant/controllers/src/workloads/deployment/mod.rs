@@ -226,7 +226,7 @@ impl Round<'_> {
     }
     fn old_pods_run(&self) -> bool {
         self.old_sets().any(|set| {
-            let pods = self.world.controlled_by(res::PODS, &set.uid);
+            let pods = self.world.controlled_by(res::PODS, self.document.namespace(), &set.uid);
             pods.into_iter().any(|pod| !self.world.state(pod).is_over())
         })
     }

@@ -53,8 +53,9 @@ impl Controller for Jobs {
         if change.of == res::PODS && is_abandoned(world, change.object) {
             wake(Key::of(res::PODS, change.object));
         } else if change.of == res::JOBS && change.kind == ChangeKind::Gone {
-            self.failures.remove(&Key::of(res::JOBS, change.object));
-            let pods = world.controlled_by(res::PODS, &change.object.header.uid);
+            let key = Key::of(res::JOBS, change.object);
+            self.failures.remove(&key);
+            let pods = world.controlled_by(res::PODS, &key.namespace, &change.object.header.uid);
             pods.into_iter().for_each(|pod| wake(Key::of(res::PODS, pod)));
         }
     }
@@ -71,8 +72,10 @@ impl Controller for Jobs {
         }
         if world.is_deleting(object) || finished(object).is_some() {
             self.failures.remove(key);
-            let tracked =
-                world.controlled_by(res::PODS, &object.header.uid).into_iter().filter(|pod| is_tracked(pod));
+            let tracked = world
+                .controlled_by(res::PODS, &key.namespace, &object.header.uid)
+                .into_iter()
+                .filter(|pod| is_tracked(pod));
             plan.each(tracked.take(BURST).map(|pod| untrack(world, pod)));
             return plan;
         }

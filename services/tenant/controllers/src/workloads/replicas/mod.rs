@@ -148,9 +148,12 @@ fn least_useful<'a>(
     }
     // Pods per node, of this set and its siblings under the same owner.
     let owner = set.controller().and_then(|owner| owner.uid.parse().ok());
-    let siblings = owner.map(|owner| world.controlled_by(res::REPLICA_SETS, &owner)).unwrap_or_default();
+    let namespace = set.header.namespace.as_deref().unwrap_or_default();
+    let siblings =
+        owner.map(|owner| world.controlled_by(res::REPLICA_SETS, namespace, &owner)).unwrap_or_default();
     let siblings = siblings.into_iter().filter(|sibling| sibling.header.uid != set.header.uid);
-    let related = siblings.flat_map(|one| Pod::all(world, world.controlled_by(res::PODS, &one.header.uid)));
+    let related =
+        siblings.flat_map(|one| Pod::all(world, world.controlled_by(res::PODS, namespace, &one.header.uid)));
     let mut crowds: HashMap<Option<&Arc<str>>, usize> = HashMap::new();
     for pod in related.filter(Pod::is_active) {
         *crowds.entry(world.node_of(pod.object)).or_default() += 1;

@@ -24,6 +24,8 @@ use super::revisions::{HASH, History, Revision};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+/// Every round looks up each of them for each pod. Machines attach fewer disks than this.
+const CLAIM_TEMPLATES: usize = 128;
 
 #[derive(Default)]
 pub struct StatefulSets;
@@ -122,6 +124,11 @@ struct Round<'a> {
 
 impl Round<'_> {
     fn run(&self, now: Now, plan: &mut Plan) {
+        if self.set.get_array("spec.volumeClaimTemplates").len() > CLAIM_TEMPLATES {
+            let why = format!("a StatefulSet may have {CLAIM_TEMPLATES} volumeClaimTemplates at most");
+            plan.push(self.cannot_create(self.wanted.start, &why));
+            return;
+        }
         // Before any pod goes: its claims' owners decide whether they go with it.
         self.retain_claims(plan);
         let is_whole = self.fill(now, plan);
@@ -137,7 +144,9 @@ impl Round<'_> {
     /// True when every wanted pod is healthy.
     fn fill(&self, now: Now, plan: &mut Plan) -> bool {
         let (mut claims, mut writes) = (Vec::new(), Vec::new());
-        let (mut is_whole, mut room) = (true, pods::burst(self.object));
+        // A claim carries the set's selector, and a pod below the partition a template that the set no longer has.
+        let most = pods::burst(self.object);
+        let (mut is_whole, mut room) = (true, most.min(pods::burst(&self.current.object)));
         for at in self.wanted.clone() {
             let member = self.members.get(&at);
             match member.map(|member| member.pod) {
@@ -153,7 +162,12 @@ impl Round<'_> {
                             plan.push(self.cannot_create(at, "a pod of that name is not this set's"))
                         }
                         None => {
-                            claims.extend(self.missing_claims(at));
+                            let mut missing = self.missing_claims(at);
+                            claims.extend(missing.by_ref().take(most - claims.len()));
+                            if missing.next().is_some() {
+                                is_whole = false;
+                                break;
+                            }
                             let create = convert::create(self.world, res::PODS, self.make_pod(at));
                             writes.push(self.reported(create, at, "SuccessfulCreate", "FailedCreate"));
                         }
@@ -164,8 +178,8 @@ impl Round<'_> {
                 // Its name can be used again only once it is gone.
                 Some(pod) if pod.state.is_over() => writes.push(self.delete(at)),
                 Some(pod) => {
-                    if pod.state.phase == Phase::Pending && claims.len() < room {
-                        claims.extend(self.missing_claims(at));
+                    if pod.state.phase == Phase::Pending {
+                        claims.extend(self.missing_claims(at).take(most - claims.len()));
                     }
                     if pod.object.header.labels.get(POD_NAME) != Some(&pod.object.header.name) {
                         let labels =

@@ -133,3 +133,43 @@ fn an_absurd_number_of_replicas_makes_a_bounded_plan() {
     scene.refuse("create", CLAIMS);
     assert_eq!(scene.round(SETS, "web").matches("create pods").count(), BURST);
 }
+
+#[test]
+fn nothing_in_another_namespace_is_a_sets_own() {
+    let mut scene = scene(json!({"updateStrategy": {"rollingUpdate": {"partition": 3}}}));
+    scene.run_pods();
+    let name = scene.names(res::REVISIONS).remove(0);
+    let forged = json!({"metadata": {"uid": null}, "revision": 0, "data": image("forged")});
+    scene.put(res::REVISIONS, &format!("x/{name}"), merged(scene.read(res::REVISIONS, &name), forged));
+    scene.put(PODS, "x/web-0", merged(scene.read(PODS, "web-0"), json!({"metadata": {"uid": null}})));
+    scene.remove(PODS, "web-0");
+    scene.settle();
+    assert_eq!(scene.read(PODS, "web-0")["spec"]["containers"][0]["image"], "one");
+}
+
+#[test]
+fn a_large_old_template_makes_a_bounded_plan() {
+    let spec = json!({"replicas": 1, "podManagementPolicy": "Parallel"});
+    let mut scene = scene(merged(spec, image(&"x".repeat(200_000))["spec"].take()));
+    scene.run_pods();
+    let many = json!({"spec": {"replicas": 99, "updateStrategy": {"rollingUpdate": {"partition": 99}}}});
+    scene.edit(SETS, "web", merged(image("small"), many));
+    scene.round(SETS, "web");
+    scene.refuse("create", CLAIMS);
+    assert_eq!(scene.round(SETS, "web").matches("create pods").count(), 10);
+}
+
+#[test]
+fn many_claim_templates_make_a_bounded_plan() {
+    for (templates, padding, wanted) in [(4, 200_000, [10, 2]), (11, 200_000, [10, 0]), (129, 0, [0, 0])] {
+        let templates: Value =
+            (0..templates).map(|at| json!({"metadata": {"name": format!("v{at}")}})).collect();
+        let spec = json!({"podManagementPolicy": "Parallel", "volumeClaimTemplates": templates});
+        let mut scene = scene(merged(spec, image(&"x".repeat(padding))["spec"].take()));
+        scene.round(SETS, "web");
+        scene.round(SETS, "web");
+        assert_eq!([CLAIMS, PODS].map(|of| scene.names(of).len()), wanted);
+        scene.settle();
+        assert_eq!(scene.names(PODS).len(), if wanted[0] == 0 { 0 } else { 3 });
+    }
+}
