@@ -48,6 +48,9 @@ pub struct LocalService {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Map {
     ServiceIps,
+    /// Where `rules` puts those of `ServiceIps` that go to a shared chain, with the chain's number for a verdict:
+    /// for each new verdict the kernel checks all others, milliseconds among ten thousand.
+    SharedIps,
     ServiceNodePorts,
     RefusedIps,
     RefusedNodePorts,
@@ -83,6 +86,7 @@ impl Map {
     pub(crate) fn name(self, family: Family) -> String {
         let name = match self {
             Map::ServiceIps => "service-ips",
+            Map::SharedIps => "shared-ips",
             Map::ServiceNodePorts => "service-nodeports",
             Map::RefusedIps => "refused-ips",
             Map::RefusedNodePorts => "refused-nodeports",
@@ -101,6 +105,7 @@ impl Map {
         match self {
             Map::ServiceIps | Map::RefusedIps => (&[Address, Protocol, Port], Value::Verdict),
             Map::ServiceNodePorts | Map::RefusedNodePorts => (&[Protocol, Port], Value::Verdict),
+            Map::SharedIps => (&[Address, Protocol, Port], Value::Fields(&[Mark])),
             Map::ClusterIps => (&[Address], Value::Nothing),
             Map::Endpoints => (&[Address, Protocol, Port, Mark], Value::Fields(&[Address, Port])),
             Map::PortEndpoints => (&[Protocol, Port, Mark], Value::Fields(&[Address, Port])),

@@ -3,7 +3,7 @@
 //! [`model`] keeps of Services and EndpointSlices what matters to packets, [`compile`] turns one Service
 //! into chains and map elements, [`rules`] turns the difference of two such compilations into one nft
 //! transaction: a changed endpoint touches its own elements and nothing else, and a packet finds its Service
-//! by one map lookup however many there are. All three are pure; [`Proxy`] is the loop that is told of changes
+//! by the same few lookups however many there are. All three are pure; [`Proxy`] is the loop that is told of changes
 //! and applies them, by `nft` or `kernel`. `health` answers balancers that ask which nodes to send to.
 //!
 //! The behaviour is that of <https://kubernetes.io/docs/reference/networking/virtual-ips/>.

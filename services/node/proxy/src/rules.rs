@@ -7,7 +7,8 @@ use node_network::{Family, Subnet, nft};
 use crate::compile::{Datagrams, Field, MASQUERADE_MARK, Map, Pieces, Value};
 use crate::model::ServiceKey;
 
-const MAPS: [Map; 9] = [
+const MAPS: [Map; 10] = [
+    Map::SharedIps,
     Map::ServiceIps,
     Map::ServiceNodePorts,
     Map::RefusedIps,
@@ -28,8 +29,8 @@ pub struct Rules {
     /// reused); the first by name has it until it lets go.
     claims: BTreeMap<Element, Vec<(ServiceKey, String)>>,
     /// Shared chains stay when their last user goes, so that the next one needs elements only. There are a few
-    /// for each number of endpoints that a Service has had.
-    shared: BTreeMap<String, Vec<String>>,
+    /// for each number of endpoints that a Service has had. By name: its number in `shared-chains`, and its rules.
+    shared: BTreeMap<String, (usize, Vec<String>)>,
     service_cidrs: Vec<Subnet>,
 }
 
@@ -81,12 +82,7 @@ impl Rules {
             keep_numbers(&last, &mut next);
             note_datagrams(&last.datagrams, &next.datagrams, &mut change.datagrams);
             change.script.chains_and_sets(&self.table, &last, &next);
-            for (chain, rules) in std::mem::take(&mut next.shared) {
-                self.shared.entry(chain).or_insert_with_key(|chain| {
-                    change.script.chain(&self.table, chain, &rules);
-                    rules
-                });
-            }
+            self.share(&mut next, &mut change.script);
             let gone = last.elements.keys().filter(|element| !next.elements.contains_key(element));
             let new =
                 next.elements.iter().filter(|(element, value)| last.elements.get(element) != Some(value));
@@ -118,11 +114,29 @@ impl Rules {
         change
     }
 
+    /// Takes over the shared chains of `pieces`, which from then on goes to them by number.
+    fn share(&mut self, pieces: &mut Pieces, script: &mut Script) {
+        for (chain, rules) in std::mem::take(&mut pieces.shared) {
+            let number = self.shared.len();
+            self.shared.entry(chain).or_insert_with_key(|chain| {
+                script.shared_chain(&self.table, chain, number, &rules);
+                (number, rules)
+            });
+        }
+        let elements = std::mem::take(&mut pieces.elements).into_iter().map(|((map, family, key), value)| {
+            match (map, value.strip_prefix("goto ").and_then(|chain| self.shared.get(chain))) {
+                (Map::ServiceIps, Some((number, _))) => ((Map::SharedIps, family, key), number.to_string()),
+                _ => ((map, family, key), value),
+            }
+        });
+        pieces.elements = elements.collect();
+    }
+
     /// Builds the whole table anew, whatever the kernel holds now.
     pub fn everything(&self) -> String {
         let mut script = Script::default();
-        for (chain, rules) in &self.shared {
-            script.chain(&self.table, chain, rules);
+        for (chain, (number, rules)) in &self.shared {
+            script.shared_chain(&self.table, chain, *number, rules);
         }
         for pieces in self.services.values() {
             script.chains_and_sets(&self.table, &Pieces::default(), pieces);
@@ -210,7 +224,8 @@ impl Script {
         }
     }
 
-    fn chain(&mut self, table: &str, chain: &str, rules: &[String]) {
+    fn shared_chain(&mut self, table: &str, chain: &str, number: usize, rules: &[String]) {
+        self.fill += &format!("add element inet {table} shared-chains {{ {number} : goto {chain} }}\n");
         self.declare += &format!("add chain inet {table} {chain}\n");
         for rule in rules {
             self.fill += &format!("add rule inet {table} {chain} {rule}\n");
@@ -245,6 +260,7 @@ impl Script {
 /// The table without any Service.
 fn base(table: &str, service_cidrs: &[Subnet]) -> String {
     let mut text = nft::empty_table(table);
+    text += &format!("add map inet {table} shared-chains {{ type mark : verdict; }}\n");
     for family in Family::BOTH {
         let types = |fields: &[Field]| {
             let names = fields.iter().map(|field| match field {
@@ -283,6 +299,8 @@ fn base(table: &str, service_cidrs: &[Subnet]) -> String {
         &[
             "ip daddr . meta l4proto . th dport vmap @service-ips-4",
             "ip6 daddr . meta l4proto . th dport vmap @service-ips-6",
+            "ct mark set ip daddr . meta l4proto . th dport map @shared-ips-4 ct mark vmap @shared-chains",
+            "ct mark set ip6 daddr . meta l4proto . th dport map @shared-ips-6 ct mark vmap @shared-chains",
             // 127.0.0.1 is left out: what would leave it has no way back.
             "meta nfproto ipv4 fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport vmap @service-nodeports-4",
             "meta nfproto ipv6 fib daddr type local ip6 daddr != ::1 meta l4proto . th dport vmap @service-nodeports-6",
@@ -322,7 +340,11 @@ fn base(table: &str, service_cidrs: &[Subnet]) -> String {
         ("filter-forward", "filter hook forward priority -110"),
         ("filter-output", "filter hook output priority -90"),
     ] {
-        text += &chain(name, hook, &["ct state new jump refused", "ct state new jump unknown"]);
+        text += &chain(
+            name,
+            hook,
+            &["ct status dnat accept", "ct state new jump refused", "ct state new jump unknown"],
+        );
     }
     text += &chain(
         "filter-input",

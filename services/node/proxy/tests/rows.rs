@@ -234,8 +234,9 @@ fn a_changed_endpoint_touches_one_chain() {
     let lines: Vec<&str> =
         change.lines().filter(|line| !line.contains(" chain ") && !line.contains(" rule ")).collect();
     let expected = [
-        "delete element inet t service-ips-4 { 10.96.1.7 . tcp . 80 }",
-        "add element inet t service-ips-4 { 10.96.1.7 . tcp . 80 : goto ip-tcp-2-4 }",
+        "add element inet t shared-chains { 1 : goto ip-tcp-2-4 }",
+        "delete element inet t shared-ips-4 { 10.96.1.7 . tcp . 80 }",
+        "add element inet t shared-ips-4 { 10.96.1.7 . tcp . 80 : 1 }",
         "add element inet t endpoints-4 { 10.96.1.7 . tcp . 80 . 1 : 10.244.2.2 . 8080 }",
         "add element inet t hairpin-4 { 10.244.2.2 . 10.244.2.2 }",
     ];
@@ -244,7 +245,7 @@ fn a_changed_endpoint_touches_one_chain() {
     let change = rules.change(vec![named("s7", "10.96.1.7", &[])]).transaction("t");
     let refused = "add element inet t refused-ips-4 { 10.96.1.7 . tcp . 80 : goto refuse }";
     assert!(change.contains(refused), "{change}");
-    assert!(change.contains("delete element inet t service-ips-4 { 10.96.1.7 . tcp . 80 }"), "{change}");
+    assert!(change.contains("delete element inet t shared-ips-4 { 10.96.1.7 . tcp . 80 }"), "{change}");
     assert!(change.contains("delete element inet t hairpin-4 { 10.244.2.2 . 10.244.2.2 }"), "{change}");
 }
 
@@ -256,7 +257,7 @@ fn an_address_claimed_twice_passes_on() {
         !rules
             .change(vec![named("b", "10.96.1.1", &["10.244.1.3"])])
             .transaction("t")
-            .contains("element inet t service-ips-4")
+            .contains("element inet t shared-ips-4")
     );
     let change = rules.change(vec![(key("a"), None)]).transaction("t");
     assert!(
@@ -264,7 +265,7 @@ fn an_address_claimed_twice_passes_on() {
         "{change}"
     );
     let (gone, come) =
-        (change.find("delete element inet t service-ips-4"), change.find("add element inet t service-ips-4"));
+        (change.find("delete element inet t shared-ips-4"), change.find("add element inet t shared-ips-4"));
     // Both have one endpoint, so the way there stays as it is.
     assert!(gone.is_none() && come.is_none(), "{change}");
     assert!(!rules.everything().contains("10.244.1.2"), "{}", rules.everything());
