@@ -17,6 +17,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use api_machinery::{LabelSelector, Object};
+use api_reconcile::{Action, EventText, Plan};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -25,6 +26,10 @@ use crate::controller::{Change, ChangeKind, Key};
 use crate::convert;
 use crate::workloads::pods::PodView;
 use crate::world::World;
+
+/// Bytes of ports and labels in all slices of one Service, each of which repeats them. Pods that resolve a named port
+/// differently get slices of their own, so a few megabytes of objects could ask for gigabytes.
+const MOST_REPEATED: usize = 4 << 20;
 
 /// The selectors of all Services, so that a pod's change finds those it concerns without parsing any.
 #[derive(Default)]
@@ -146,12 +151,17 @@ pub(crate) struct Ports {
     pub text: String,
 }
 
-/// All pods a Service selects that can be reached at all.
-pub(crate) fn backends(world: &World, service: &Arc<Object>, spec: &ServiceSpec) -> Option<Vec<Backend>> {
-    let selector = convert::map_selector(spec.selector.as_ref())?;
-    if spec.kind == "ExternalName" {
-        return None;
-    }
+/// All pods a Service selects that can be reached at all; or, if it gets no endpoints from here, the plan for that.
+pub(crate) fn backends(
+    world: &World,
+    service: &Arc<Object>,
+    spec: &ServiceSpec,
+) -> Result<Vec<Backend>, Plan> {
+    let selector = convert::map_selector(spec.selector.as_ref()).filter(|_| spec.kind != "ExternalName");
+    let selector = selector.ok_or_else(Plan::nothing)?;
+    let labels: usize =
+        (&service.header.labels).into_iter().map(|(key, value)| key.len() + value.len()).sum();
+    let mut repeated = 0;
     let namespace = service.header.namespace.as_deref().unwrap_or_default();
     let (mut backends, mut known) = (Vec::new(), HashMap::new());
     for pod in world.select(res::PODS, namespace, &selector) {
@@ -165,6 +175,15 @@ pub(crate) fn backends(world: &World, service: &Arc<Object>, spec: &ServiceSpec)
             continue;
         }
         let text = serde_json::to_string(&list).unwrap_or_default();
+        if backends.len() % slices::MOST == 0 || !known.contains_key(&text) {
+            repeated += labels + text.len();
+        }
+        if repeated > MOST_REPEATED {
+            let about = convert::regarding(&world.catalog().get(res::SERVICES).gvk, service);
+            let text = "its endpoints would be too large: give the Service fewer ports or labels, or its pods the same port numbers";
+            let warning = Action::Event(about, EventText::warning("FailedToUpdateEndpoint", text));
+            return Err(Plan { actions: vec![warning], again_after: None });
+        }
         let ports: &Arc<Ports> =
             known.entry(text).or_insert_with_key(|text| Arc::new(Ports { list, text: text.clone() }));
         let node = world.get(res::NODES, "", view.node());
@@ -182,7 +201,7 @@ pub(crate) fn backends(world: &World, service: &Arc<Object>, spec: &ServiceSpec)
                 "uid": pod.header.uid.to_string()}),
         });
     }
-    Some(backends)
+    Ok(backends)
 }
 
 fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {

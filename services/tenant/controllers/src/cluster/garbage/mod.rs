@@ -32,8 +32,10 @@ pub struct GarbageCollector {
     absent: HashSet<Absent>,
     /// Answers for one object's next round, by owner uid. There is an entry from the question on, and whatever makes
     /// the answers doubtful meanwhile removes it.
-    answers: HashMap<Key, Vec<(String, Owner)>>,
+    answers: HashMap<Key, Answers>,
 }
+
+type Answers = HashMap<String, Owner>;
 
 /// Namespace and the whole reference. By uid alone, a reference with a wrong name would condemn the real owner's
 /// dependents.
@@ -137,7 +139,11 @@ impl Controller for GarbageCollector {
             (news, self.answers.get_mut(key))
         {
             let present = if *waits_for_dependents { Owner::Waits } else { Owner::Solid };
-            answers.push((uid.clone(), if *exists { present } else { Owner::Gone }));
+            // Two references may share a uid; it is gone only if neither was found.
+            let owner = answers.entry(uid.clone()).or_insert(Owner::Gone);
+            if *exists && *owner == Owner::Gone {
+                *owner = present;
+            }
         }
     }
     fn failed(&mut self, key: &Key, _status: &Status) {
@@ -147,7 +153,7 @@ impl Controller for GarbageCollector {
 
 impl GarbageCollector {
     /// Whether anybody still owns the object, and what follows.
-    fn judge(&mut self, world: &World, key: &Key, object: &Arc<Object>, answers: &[(String, Owner)]) -> Plan {
+    fn judge(&mut self, world: &World, key: &Key, object: &Arc<Object>, answers: &Answers) -> Plan {
         let mut plan = Plan::nothing();
         let (mut solid, mut gone, mut waiting) = (0, Vec::new(), Vec::new());
         let mut unknown = false;
@@ -159,7 +165,7 @@ impl GarbageCollector {
                 Owner::Unknown => {
                     unknown = true;
                     if let Some(action) = verify(world, key, reference) {
-                        self.answers.insert(key.clone(), answers.to_vec());
+                        self.answers.entry(key.clone()).or_insert_with(|| answers.clone());
                         plan.push(action);
                     } else if world.catalog().by_kind(&reference.api_version, &reference.kind).is_some() {
                         let OwnerReference { api_version, kind, name, uid, .. } = reference;
@@ -200,13 +206,7 @@ impl GarbageCollector {
         plan
     }
 
-    fn look_up(
-        &mut self,
-        world: &World,
-        key: &Key,
-        reference: &OwnerReference,
-        answers: &[(String, Owner)],
-    ) -> Owner {
+    fn look_up(&mut self, world: &World, key: &Key, reference: &OwnerReference, answers: &Answers) -> Owner {
         if let Some(owner) = world.owner(&key.namespace, reference) {
             return if is_waiting(owner) { Owner::Waits } else { Owner::Solid };
         }
@@ -215,9 +215,7 @@ impl GarbageCollector {
         if self.absent.contains(&absent) {
             return Owner::Gone;
         }
-        // Two references may share a uid; it is gone only if neither was found.
-        let said = answers.iter().filter(|(uid, _)| *uid == reference.uid).map(|(_, owner)| *owner);
-        let owner = said.min_by_key(|owner| *owner == Owner::Gone).unwrap_or(Owner::Unknown);
+        let owner = answers.get(&reference.uid).copied().unwrap_or(Owner::Unknown);
         if owner == Owner::Gone && absent.iter().all(|part| part.len() <= LONGEST_NAME) {
             if self.absent.len() >= REMEMBERED {
                 self.absent.clear();
@@ -318,7 +316,8 @@ fn verify(world: &World, key: &Key, reference: &OwnerReference) -> Option<Action
 }
 
 fn drop_owners(world: &World, of: ResourceId, object: &Object, uids: &[&str]) -> Action {
-    let kept = object.header.owners.iter().filter(|owner| !uids.contains(&owner.uid.as_str()));
+    let uids: HashSet<&str> = uids.iter().copied().collect();
+    let kept = object.header.owners.iter().filter(|owner| !uids.contains(owner.uid.as_str()));
     let kept: Vec<Value> = kept.map(|owner| json!(owner)).collect();
     patch(world, of, object, "ownerReferences", kept)
 }

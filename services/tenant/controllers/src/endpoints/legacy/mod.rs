@@ -68,7 +68,10 @@ impl Controller for LegacyEndpoints {
         if world.is_deleting(service) {
             return Plan::nothing();
         }
-        let Some(mut backends) = backends(world, service, &spec) else { return Plan::nothing() };
+        let mut backends = match backends(world, service, &spec) {
+            Ok(backends) => backends,
+            Err(instead) => return instead,
+        };
         backends.retain(|backend| spec.publish_not_ready_addresses || !backend.terminating);
         let over = backends.len() > MOST;
         if over {

@@ -20,7 +20,7 @@ pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 /// Endpoints in one slice, as upstream: a change of one pod rewrites at most this much.
-const MOST: usize = 100;
+pub(super) const MOST: usize = 100;
 
 #[derive(Default)]
 pub struct Slices {
@@ -60,7 +60,10 @@ impl Controller for Slices {
             return Plan::nothing();
         }
         let spec = ServiceSpec::of(service);
-        let Some(backends) = backends(world, service, &spec) else { return Plan::nothing() };
+        let backends = match backends(world, service, &spec) {
+            Ok(backends) => backends,
+            Err(instead) => return instead,
+        };
         let mut existing: Vec<Slice> = Vec::new();
         for object in world.within(res::SLICES, &key.namespace) {
             let labels = &object.header.labels;

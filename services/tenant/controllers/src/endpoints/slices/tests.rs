@@ -32,3 +32,18 @@ fn a_namesake_gets_slices_of_its_own() {
     scene.put(SERVICES, "web", json!({"spec": spec}));
     assert_eq!(scene.round(SERVICES, "web"), "create endpointslices");
 }
+
+#[test]
+fn small_objects_cannot_ask_for_huge_slices() {
+    let mut scene = service(Slices::default(), 50);
+    let labels: Map<_, _> = (0..2_000).map(|at| (format!("l{at}"), json!("x".repeat(60)))).collect();
+    scene.edit(SERVICES, "web", json!({"metadata": {"labels": labels}}));
+    assert_eq!(scene.round(SERVICES, "web"), "create endpointslices");
+    for at in 0..50 {
+        let containers = json!([{"ports": [{"name": "http", "containerPort": 1 + at}]}]);
+        scene.edit(PODS, &format!("p{at}"), json!({"spec": {"containers": containers}}));
+    }
+    scene.round(SERVICES, "web");
+    assert_eq!(scene.names(SLICES).len(), 1);
+    scene.assert_said("FailedToUpdateEndpoint: its endpoints would be too large");
+}

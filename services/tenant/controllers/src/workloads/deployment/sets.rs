@@ -78,7 +78,9 @@ impl Set {
         hash::same(&own, &other)
     }
     pub fn revision(&self) -> i64 {
-        self.annotated(REVISION).unwrap_or(0)
+        let revision = self.document.annotation(REVISION).and_then(|text| text.parse().ok());
+        // There has to be a next one.
+        revision.filter(|revision| (0..i64::MAX).contains(revision)).unwrap_or(0)
     }
     pub fn desired(&self) -> Option<i64> {
         self.annotated(DESIRED)
