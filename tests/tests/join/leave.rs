@@ -41,6 +41,12 @@ const WEB_ON_SECOND: &str = "get pods -l app=web --field-selector spec.nodeName=
 pub fn drains_and_cleans(fleet: &Fleet, machine: &Machine, agent: Joined) -> Result<()> {
     let kubectl = fleet.kubectl();
     let cordoned = || kubectl.ok("get node second -o jsonpath={.spec.unschedulable}");
+    let copy = machine.folder("copy");
+    std::fs::create_dir(&copy)?;
+    std::fs::copy(machine.folder("data/node.yaml"), copy.join("node.yaml"))?;
+    let ran =
+        machine.command(fleet.binary()).args(["node", "leave", "--no-drain", "--data"]).arg(copy).output()?;
+    ensure!(String::from_utf8(ran.stderr)?.contains("no node has joined"), "a copy was taken for the node");
     leave(fleet, machine, &[], Err("pod default/there has no controller"))?;
     ensure!(cordoned()?.is_empty());
     kubectl.ok_with(&["apply", "-f", "-"], WORKLOADS)?;
@@ -68,11 +74,17 @@ pub fn drains_and_cleans(fleet: &Fleet, machine: &Machine, agent: Joined) -> Res
 /// The machine is fit to join again, and can leave after a Ctrl-C too.
 pub fn without_an_agent(fleet: &Fleet, machine: &Machine, join: &JoinCommand) -> Result<()> {
     let kubectl = fleet.kubectl();
+    crate::bear_a_full_disk(&machine.folder("data"))?;
     let command = join.on(machine, fleet.binary(), &machine.folder("data"), &[]);
     let agent = Joined::start(command, &machine.folder("log-3"))?;
     kubectl.until(WEB_IS_READY, "1", SOON)?;
     agent.stop()?;
+    let on_disk = |script| {
+        machine.command("sh").args(["-c", script]).arg(machine.folder("data/kubelet/local-path")).status()
+    };
+    ensure!(on_disk("mount -t tmpfs disk $0")?.success());
     leave(fleet, machine, &[], Ok("node second has left"))?;
+    ensure!(on_disk("umount $0")?.success(), "the owner's disk was unmounted");
     ensure!(kubectl.ok(WEB_ON_SECOND)?.is_empty());
     traces(machine, false)
 }

@@ -200,6 +200,7 @@ fn joins_with_a_damaged_image(
     {
         std::fs::write(images.join(name), bytes)?;
     }
+    bear_a_full_disk(&data)?;
     let command = http_proxy::through(command, http_proxy::PASSWORD)?;
     let joined = Joined::start(command.on(machine, fleet.binary(), &data, &[]), &machine.folder("log"))?;
     kubectl.until("get node second", " Ready ", SOON)?;
@@ -223,6 +224,19 @@ spec:
     ensure!(!joined.log.contains(http_proxy::PASSWORD), "{}", joined.log);
     a_pod_in_the_hosts_network_is_reached(kubectl)?;
     Ok(joined)
+}
+
+/// A node takes no pods with less than 5 GiB free. Near that, it is told otherwise before it joins.
+fn bear_a_full_disk(data: &Path) -> Result<()> {
+    let disk = nix::sys::statvfs::statvfs(data)?;
+    if disk.blocks_available() * disk.fragment_size() < 10 << 30 {
+        let machine = "{evictionHard: {nodefs.available: '0', imagefs.available: '0'}}";
+        std::fs::write(
+            data.join("node.yaml"),
+            format!("{{name: '', dataDir: '', server: '', machine: {machine}}}"),
+        )?;
+    }
+    Ok(())
 }
 
 /// As a webhook there would be.

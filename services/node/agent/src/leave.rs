@@ -40,10 +40,7 @@ const FILES: [&str; 4] = ["containerd.toml", "containerd.log", "resolv.conf", CO
 pub async fn leave(data_dir: &Path, drain_within: Option<Duration>) -> Result<String, AgentError> {
     requirements::check()?;
     base_net::tls::install_crypto_provider();
-    if !data_dir.join(CONFIG_FILE).exists() {
-        return Err(AgentError::NotJoined { folder: data_dir.to_owned() });
-    }
-    let config = NodeConfig::read(&data_dir.join(CONFIG_FILE))?;
+    let config = joined(data_dir)?;
     if let Some(patience) = drain_within {
         drain_with_agent(&config, patience).await?;
     }
@@ -58,6 +55,15 @@ pub async fn leave(data_dir: &Path, drain_within: Option<Duration>) -> Result<St
     network::clean().await?;
     remove_files(&config)?;
     Ok(config.name)
+}
+
+/// The node that lives in `data_dir`. A copy of the folder still names the original, which must not go in its place.
+fn joined(data_dir: &Path) -> Result<NodeConfig, AgentError> {
+    let file = data_dir.join(CONFIG_FILE);
+    let config = file.exists().then(|| NodeConfig::read(&file)).transpose()?;
+    config
+        .filter(|config| config.data_dir.canonicalize().ok() == data_dir.canonicalize().ok())
+        .ok_or_else(|| AgentError::NotJoined { folder: data_dir.to_owned() })
 }
 
 /// Evicted pods end only where a kubelet runs: if the agent was stopped, it runs in this process meanwhile.

@@ -242,7 +242,9 @@ pub(crate) async fn start_containerd(config: &NodeConfig, tasks: &Tasks) -> Resu
 /// take them over.
 pub(crate) async fn sweep(config: &NodeConfig) {
     let runtime = containerd_config(config);
-    let folders = [config.data_dir.join("kubelet"), runtime.state.clone(), runtime.root.clone()];
+    // Not all of the kubelet's folder: its owner may have mounted a disk for local-path volumes there.
+    let [pods, staged] = ["kubelet/pods", "kubelet/plugins"].map(|name| config.data_dir.join(name));
+    let folders = [pods, staged, runtime.state.clone(), runtime.root.clone()];
     let folders: Vec<&std::path::Path> = folders.iter().map(PathBuf::as_path).collect();
     match node_runtime::sweep(&runtime.socket, &folders).await {
         Ok(0) => {}

@@ -24,6 +24,7 @@ mod logs;
 mod machine;
 mod node;
 mod pod;
+mod pod_file;
 mod pods;
 mod resources;
 mod server;
@@ -34,8 +35,10 @@ mod storage;
 mod translate;
 
 use std::collections::HashMap;
+use std::fs::Permissions;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,6 +95,9 @@ impl Kubelet {
         for path in [config.root_dir.join("pods"), logs.clone()] {
             std::fs::create_dir_all(&path).map_err(|cause| KubeletError::Folder { path, cause })?;
         }
+        // Volumes are open to every user, for containers' sake; the machine's own users must not get that far.
+        std::fs::set_permissions(&config.root_dir, Permissions::from_mode(0o750))
+            .map_err(|cause| KubeletError::Folder { path: config.root_dir.clone(), cause })?;
         let unusable = |cause| KubeletError::Runtime { socket: config.cri_socket.clone(), cause };
         let cri = Cri::connect(&config.cri_socket).map_err(unusable)?;
         let runtime = cri.features().await.map_err(unusable)?;

@@ -207,27 +207,36 @@ impl<'a> Compiler<'a> {
         Some(format!("{ip} {end} {set}"))
     }
 
-    /// Matches of which a packet has to meet one: one for each name, and one for all numbers of a protocol.
+    /// Matches of which a packet has to meet one: for each protocol, one of all names and one of all numbers. Each
+    /// is a rule for every peer, so their count must not be the policy's to choose.
     fn ports(&mut self, ports: &[NetworkPolicyPort]) -> Vec<String> {
+        if ports.is_empty() {
+            return vec![String::new()];
+        }
+        let mut named: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
         let mut numbered: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        let mut found = alternatives(ports, |port| {
-            let protocol = protocol(port)?;
-            let Some(IntOrString::String(name)) = &port.port else {
-                numbered.entry(protocol).or_default().extend(numbers(port));
-                return None;
-            };
+        for port in ports {
+            let Some(protocol) = protocol(port) else { continue };
+            match &port.port {
+                Some(IntOrString::String(name)) => named.entry(protocol).or_default().extend([name]),
+                _ => numbered.entry(protocol).or_default().extend(numbers(port)),
+            }
+        }
+        let mut found = Vec::new();
+        for (protocol, names) in named {
             // A name means what the destination says it does.
-            let set = self.shared_set(format!("{protocol} {name}"), "ports", Some("inet_service"), |this| {
-                let mut elements = BTreeSet::new();
-                for (pod, addresses) in this.everybody.values().flatten() {
-                    for number in pod.ports_named(name, protocol) {
-                        elements.extend(addresses.iter().map(|address| format!("{address} . {number}")));
+            let set =
+                self.shared_set(format!("{protocol} {names:?}"), "ports", Some("inet_service"), |this| {
+                    let mut elements = BTreeSet::new();
+                    for (pod, addresses) in this.everybody.values().flatten() {
+                        for number in names.iter().flat_map(|name| pod.ports_named(name, protocol)) {
+                            elements.extend(addresses.iter().map(|address| format!("{address} . {number}")));
+                        }
                     }
-                }
-                elements
-            });
-            Some(format!("{} daddr . {} dport {set}", self.ip, protocol.to_lowercase()))
-        });
+                    elements
+                });
+            found.push(format!("{} daddr . {} dport {set}", self.ip, protocol.to_lowercase()));
+        }
         for (protocol, ranges) in numbered {
             found.extend(
                 nft::list(merged(ranges)).map(|list| format!("{} dport {list}", protocol.to_lowercase())),

@@ -206,6 +206,13 @@ fn policies_allow_what_they_say_and_nothing_else() {
         tables.insert(lab.node.sh("nft -j list tables"));
     }
     assert_eq!(tables.len(), 1, "a change was refused, and the table built anew");
+    let names = json!([{"port": "admin"}, {"port": "web"}, {"port": "zabbix"}]);
+    lab.policies(&[to_a(
+        json!({"from": [{"podSelector": is_b}, {"namespaceSelector": in_y}], "ports": names}),
+    )]);
+    lab.expect("b>a r>a b!a:81 o!a");
+    let rules = lab.node.sh("nft list ruleset").matches(" return ").count();
+    assert_eq!(rules, 4, "one for each peer and family, however many ports are named");
     lab.policies(&[]);
     assert_eq!(lab.node.sh("nft list ruleset"), "");
 }

@@ -4,6 +4,7 @@
 //! labels and annotations (upstream's names), so that a kubelet that was away recognises its containers.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io::Read;
 use std::path::Path;
 
 use jiff::Timestamp;
@@ -219,7 +220,7 @@ async fn last_words(status: &ContainerStatus, logs: &Path) -> String {
     let path = status.annotations.get(label::MESSAGE_PATH).map(String::as_str).unwrap_or_default();
     let mount = status.mounts.iter().find(|mount| !path.is_empty() && mount.container_path == path);
     if let Some(mount) = mount {
-        let said = read_start(Path::new(&mount.host_path), MESSAGE_BYTES).await;
+        let said = read_message(mount.host_path.clone()).await;
         if !said.is_empty() {
             return said;
         }
@@ -234,14 +235,16 @@ async fn last_words(status: &ContainerStatus, logs: &Path) -> String {
     status.message.clone()
 }
 
-async fn read_start(path: &Path, limit: usize) -> String {
-    use tokio::io::AsyncReadExt;
-    let mut bytes = Vec::new();
-    if let Ok(file) = tokio::fs::File::open(path).await {
+/// A pod may have mounted any part of a volume in the file's place.
+async fn read_message(path: String) -> String {
+    let read = move || {
+        let mut bytes = Vec::new();
         // A message that cannot be read is one that wasn't written.
-        let _ = file.take(limit as u64).read_to_end(&mut bytes).await;
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+        let _ = crate::pod_file::open(Path::new("/"), &path)
+            .and_then(|file| file.take(MESSAGE_BYTES as u64).read_to_end(&mut bytes));
+        String::from_utf8_lossy(&bytes).into_owned()
+    };
+    tokio::task::spawn_blocking(read).await.unwrap_or_default()
 }
 
 /// CRI's nanoseconds since 1970, cut to whole seconds, which is all that the API can say.

@@ -2,23 +2,19 @@
 //!
 //! The format is the part of the shell's that needs no interpreting: `NAME='value'`, comments and empty lines.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use crate::pod_file;
 
 /// The file is the pod's, the memory to read it the node's. No kernel would take an environment of much more.
 const MOST_BYTES: u64 = 1 << 20;
 
 /// The text of `path` in a volume. Links are resolved as if the volume were the root, so none leads out of it.
 pub fn read(volume: &Path, path: &str) -> io::Result<String> {
-    // Opening a pipe would wait for its writer.
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let file = File::from(openat2(File::open(volume)?, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)?);
-    let found = file.metadata()?;
-    if !found.is_file() || found.len() > MOST_BYTES {
-        return Err(io::Error::other("not a regular file of at most 1 MiB"));
+    let file = pod_file::open(volume, path)?;
+    if file.metadata()?.len() > MOST_BYTES {
+        return Err(io::Error::other("larger than 1 MiB"));
     }
     io::read_to_string(file.take(MOST_BYTES))
 }

@@ -136,7 +136,7 @@ fn must_not_be_root(start: &Start<'_>, user: Option<i64>) -> Result<(), String> 
     match (user, start.image.uid, start.image.username.as_str()) {
         (Some(0), _, _) => Err(format!("container's runAsUser breaks non-root policy {whom}")),
         (Some(_), _, _) => Ok(()),
-        (None, Some(uid), _) if uid.value == 0 => {
+        (None, Some(uid), _) if !is_ordinary_user(uid.value) => {
             Err(format!("container has runAsNonRoot and image will run as root {whom}"))
         }
         (None, Some(_), _) => Ok(()),
@@ -145,6 +145,11 @@ fn must_not_be_root(start: &Start<'_>, user: Option<i64>) -> Result<(), String> 
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {whom}"
         )),
     }
+}
+
+/// Older runtimes cut an image's user down to 32 bits, or take root for one that is too large (CVE-2024-40635).
+fn is_ordinary_user(uid: i64) -> bool {
+    i32::try_from(uid).is_ok_and(|uid| uid > 0)
 }
 
 fn of_pod(pod: &Pod) -> PodSecurityContext {
@@ -176,4 +181,18 @@ fn selinux(SELinuxOptions { user, role, type_, level }: SELinuxOptions) -> SeLin
 
 fn number(value: Option<i64>) -> Option<Int64Value> {
     value.map(|value| Int64Value { value })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_that_wraps_around_counts_as_root() {
+        for (uid, expected) in
+            [(1, true), (65534, true), (0, false), (-1, false), (1 << 31, false), (1 << 32, false)]
+        {
+            assert_eq!(is_ordinary_user(uid), expected, "{uid}");
+        }
+    }
 }

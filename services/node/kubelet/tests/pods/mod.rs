@@ -27,6 +27,7 @@ fn pods_get_what_they_ask_for() {
             probes::the_unhealthy_are_restarted(node).boxed_local(),
             security::a_restricted_pod_is_held_to_its_context(node).boxed_local(),
             security::a_privileged_pod_has_the_machine(node).boxed_local(),
+            security::the_node_opens_no_device_or_pipe_for_a_pod(node).boxed_local(),
             security::what_cannot_be_kept_is_refused(node).boxed_local(),
             resources::containers_are_resized_in_place(node).boxed_local(),
             resources::a_pod_shares_its_own_limits(node).boxed_local(),

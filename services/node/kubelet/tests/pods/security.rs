@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::node::{Node, eventually, id, idle};
+use super::node::{Node, container, eventually, id, idle};
 
 pub async fn a_restricted_pod_is_held_to_its_context(node: &Node) {
     let profile = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO" }] });
@@ -44,6 +44,24 @@ pub async fn a_privileged_pod_has_the_machine(node: &Node) {
     assert_eq!(node.exec("privileged", script).await, node.shell(script));
     assert_eq!(pod["status"]["podIP"], pod["status"]["hostIP"]);
     assert!(node.shell("cat crun.log").contains(&id(&pod, 0)), "its class's handler runs it");
+}
+
+pub async fn the_node_opens_no_device_or_pipe_for_a_pod(node: &Node) {
+    assert_eq!(node.shell("stat -c %a kubelet"), "750", "volumes are hidden from the machine's users");
+    // /dev/zero stands for the machine's disk.
+    let inits = [container("init", "mknod /out/device c 1 5 && mknod /out/pipe p", json!({}))];
+    let containers = ["device", "pipe"].map(|name| {
+        let mounts = json!([{ "name": "out", "mountPath": "/message", "subPath": name }]);
+        container(name, "true", json!({ "volumeMounts": mounts, "terminationMessagePath": "/message" }))
+    });
+    node.create(
+        "prying",
+        json!({ "restartPolicy": "Never", "initContainers": inits, "containers": containers }),
+    )
+    .await;
+    let pod = node.shows("prying", "/phase", "Succeeded").await;
+    let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+    assert_eq!(json!([ended["exitCode"], ended["message"]]), json!([0, null]));
 }
 
 pub async fn what_cannot_be_kept_is_refused(node: &Node) {
