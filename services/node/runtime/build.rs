@@ -9,7 +9,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
     let protos = here.join("../../../proto");
-    let files = ["cri/v1/runtime.proto", "containerd/v1/events.proto", "containerd/v1/snapshots.proto"];
+    let files = [
+        "cri/v1/runtime.proto",
+        "containerd/v1/events.proto",
+        "containerd/v1/snapshots.proto",
+        "containerd/v1/tasks.proto",
+    ];
     let files = files.map(|file| protos.join(file));
     for file in &files {
         println!("cargo::rerun-if-changed={}", file.display());

@@ -147,7 +147,7 @@ impl Cri {
 
     pub async fn remove_pod_sandbox(&self, id: &str) -> Result<(), CriError> {
         let message = RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        gone_is_fine(call!(self.runtime, remove_pod_sandbox, message, CALL_TIMEOUT).map(drop))
+        self.after_removal(call!(self.runtime, remove_pod_sandbox, message, CALL_TIMEOUT).map(drop)).await
     }
 
     pub async fn pod_sandbox_status(&self, id: &str) -> Result<PodSandboxStatus, CriError> {
@@ -195,7 +195,14 @@ impl Cri {
 
     pub async fn remove_container(&self, id: &str) -> Result<(), CriError> {
         let message = RemoveContainerRequest { container_id: id.to_owned() };
-        gone_is_fine(call!(self.runtime, remove_container, message, CALL_TIMEOUT).map(drop))
+        self.after_removal(call!(self.runtime, remove_container, message, CALL_TIMEOUT).map(drop)).await
+    }
+
+    async fn after_removal(&self, answer: Result<(), CriError>) -> Result<(), CriError> {
+        if let Err(error) = &answer {
+            self.end_lost_task(error).await;
+        }
+        gone_is_fine(answer)
     }
 
     /// All containers whose labels contain `labels`.

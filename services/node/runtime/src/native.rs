@@ -1,8 +1,9 @@
 //! What the CRI of containerd 1.6 lacks, done through containerd's own API on the same socket: news of containers
-//! that end, and images as read-only mounts (KEP-4639).
+//! that end, images as read-only mounts (KEP-4639), and an end to tasks that it has lost.
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use nix::mount::{MsFlags, mount};
 use tonic::metadata::MetadataValue;
@@ -15,10 +16,14 @@ use crate::{Cri, CriError};
 mod wire {
     tonic::include_proto!("containerd.services.events.v1");
     tonic::include_proto!("containerd.services.snapshots.v1");
+    tonic::include_proto!("containerd.services.tasks.v1");
 }
 
 /// The namespace of containerd in which its CRI keeps everything.
 const NAMESPACE: &str = "k8s.io";
+
+/// How long a killed task is waited for.
+const KILLED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The containers and sandboxes that end, as they do.
 #[derive(Debug)]
@@ -80,6 +85,24 @@ impl Cri {
             }
         }
         Ok(())
+    }
+
+    /// Ends the task that a removal failed for, if that was why; the next try then succeeds.
+    ///
+    /// A start whose caller dies at the wrong moment leaves a task that CRI does not know and never ends, and its
+    /// container can never be removed.
+    pub(crate) async fn end_lost_task(&self, removal: &CriError) {
+        let Some((_, rest)) = removal.message.split_once("cannot delete running task ") else { return };
+        let container_id: String = rest.chars().take_while(char::is_ascii_hexdigit).collect();
+        let task = || in_namespace(wire::TaskRequest { container_id: container_id.clone() });
+        let mut tasks = wire::tasks_client::TasksClient::new(self.channel.clone());
+        let kill = wire::KillRequest { container_id: container_id.clone(), signal: 9, all: true };
+        // Either fails for a task that has ended already; the deletion tells whether it has.
+        if tasks.kill(in_namespace(kill)).await.is_ok() {
+            let _ = tokio::time::timeout(KILLED_WITHIN, tasks.wait(task())).await;
+        }
+        let outcome = tasks.delete(task()).await.map(drop);
+        tracing::info!(container_id, ?outcome, "ending the task of a start that was cut off");
     }
 
     async fn view(&self, image: &str, view: &ImageView) -> Result<Vec<wire::Mount>, CriError> {

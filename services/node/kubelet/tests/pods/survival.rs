@@ -7,7 +7,8 @@ use serde_json::json;
 
 use super::node::{Node, command, container, eventually, id, idle, path};
 
-/// For a longer search: how many sets of pods live and die under kubelets that are killed.
+/// For a longer search: how many sets of pods live and die under kubelets that are killed by the clock.
+/// No two such runs are alike, so what they find becomes a case of its own.
 const KILL_ROUNDS: &str = "ROADSTEAD_KILL_ROUNDS";
 
 /// Notes its start, and ends when the test writes `stop`.
@@ -29,15 +30,16 @@ pub async fn one_blow_after_another(node: &Node) {
     };
     containerd_is_killed(node).await;
     untouched("the end of containerd").await;
-    for round in 0..std::env::var(KILL_ROUNDS).map_or(1, |rounds| rounds.parse().unwrap()) {
-        the_kubelet_is_killed_in_every_phase(node, round).await;
+    the_kubelet_is_killed_in_every_phase(node).await;
+    for round in 0..std::env::var(KILL_ROUNDS).map_or(0, |rounds| rounds.parse().unwrap()) {
+        the_kubelet_is_killed_at_any_moment(node, round).await;
     }
     untouched("ends of the kubelet").await;
     the_api_server_is_away_for_an_hour(node).await;
     untouched("an hour alone").await;
     the_clock_is_set_back_while_the_disk_is_full(node).await;
     untouched("clock and disk").await;
-    tokio::join!(a_container_hangs(node), a_sandbox_dies(node));
+    tokio::join!(a_container_hangs(node), a_sandbox_dies(node), the_runtime_loses_a_task(node));
     untouched("its neighbours' troubles").await;
 }
 
@@ -53,7 +55,56 @@ async fn containerd_is_killed(node: &Node) {
     remove(node, "meanwhile").await;
 }
 
-async fn the_kubelet_is_killed_in_every_phase(node: &Node, round: u64) {
+async fn the_kubelet_is_killed_in_every_phase(node: &Node) {
+    let gate = |name: &str| format!("note {name}; until test -e /out/{name}; do sleep 0.1; done");
+    // The pause lets the runtime finish starting the hook, so that the kill always meets one that runs.
+    let hook = |name: &str| json!({ "exec": { "command": command(&format!("heard main; test -e /out/{name} || {{ sleep 0.5; {}; }}", gate(name))) } });
+    let script =
+        format!("trap 'trap \"\" TERM; {}; exit 0' TERM; note main; sleep 1000 & wait", gate("term"));
+    let main = container(
+        "main",
+        &script,
+        json!({ "lifecycle": { "postStart": hook("post"), "preStop": hook("pre") } }),
+    );
+    let inits = [container("init", &gate("init"), json!({}))];
+    node.create("phases", json!({ "restartPolicy": "Never", "initContainers": inits, "containers": [main] }))
+        .await;
+    node.run("orphan", idle(json!({}), json!({}))).await;
+    // Each phase ends while there is no kubelet.
+    let kill_in = async |phase: &str, journal: &str| {
+        node.notes("phases", journal).await;
+        node.kill_kubelet().await;
+        node.write(&format!("out/phases/{phase}"), "");
+        if phase == "term" {
+            node.api.remove(&path("orphan")).await;
+        }
+        node.start_kubelet().await;
+    };
+    node.shows("phases", "/initContainerStatuses/0/started", true).await;
+    kill_in("init", "init").await;
+    kill_in("post", "init main post").await;
+    node.ready("phases").await;
+    node.begin_deletion("phases", 1000).await;
+    kill_in("pre", "init main post pre").await;
+    kill_in("term", "init main post pre term").await;
+    tokio::join!(node.gone("phases"), node.gone("orphan"));
+    assert_eq!(node.journal("phases"), "init main post pre term", "nothing ran twice");
+}
+
+/// What a kubelet leaves that is killed within a start: a task of a container that CRI takes for ended.
+async fn the_runtime_loses_a_task(node: &Node) {
+    let inits = [container("init", "mkdir /out/once || exec sleep 1000", json!({}))];
+    let pod = node.run("lossy", idle(json!({}), json!({ "initContainers": inits }))).await;
+    let id = pod["status"]["initContainerStatuses"][0]["containerID"]
+        .as_str()
+        .unwrap()
+        .replace("containerd://", "");
+    node.shell(&format!("ctr -a containerd.sock -n k8s.io tasks start --detach --null-io {id}"));
+    eventually("its container is removed", async || node.cri.remove_container(&id).await.is_ok()).await;
+    remove(node, "lossy").await;
+}
+
+async fn the_kubelet_is_killed_at_any_moment(node: &Node, round: u64) {
     let inits = [container("init", "true", json!({}))];
     let spec = idle(json!({}), json!({ "initContainers": inits, "terminationGracePeriodSeconds": 1 }));
     // Each kubelet lives longer than the last, and meets pods of every age.

@@ -154,7 +154,11 @@ impl Planner<'_> {
             if let Some(until) = backoff.wait_until(exit.finished, now) {
                 let whose = format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid());
                 let pause = human(backoff.pause());
-                let message = format!("back-off {pause} restarting failed container={name} pod={whose}");
+                let mut message = format!("back-off {pause} restarting failed container={name} pod={whose}");
+                // Neither the container's log nor its exit code tells of the hook.
+                if let Some(Hook::Failed(why)) = memory.hooks.get(&one.id) {
+                    message += &format!(": PostStartHookError: {why}");
+                }
                 return Some(("CrashLoopBackOff".to_owned(), message, until));
             }
             let shown = exit.finished..exit.finished + ERROR_SHOWN;

@@ -509,3 +509,12 @@ fn a_clock_that_is_set_back_prolongs_no_back_off() {
         world(one("Always")).exited("main", 1, 1, 4999).remembers(one_second_later).at(now).check(expected);
     }
 }
+
+#[test]
+fn a_back_off_names_the_hook_that_led_to_it() {
+    let mut w = world(one("Always")).exited("main", 1, 0, 95);
+    w.memory.restarts.insert("main".into(), Backoff::default().next(at(90)));
+    w.memory.hooks.insert("main-1".into(), Hook::Failed("no".into()));
+    let (reason, message) = &plan(&w.pod, &w.seen, &w.memory, at(100)).waiting["main"];
+    assert!(reason == "CrashLoopBackOff" && message.ends_with("PostStartHookError: no"), "{message}");
+}
