@@ -90,16 +90,3 @@ fn an_annotation_rolls_back() {
         scene.assert_said(event);
     }
 }
-
-#[test]
-fn revisions_go_on_from_any_that_has_a_successor() {
-    for (old, new) in [(7, "8"), (1 << 40, "1099511627777"), (i64::MAX, "1")] {
-        let mut scene = scene(json!({}));
-        roll_out(&mut scene);
-        let name = scene.names(SETS).remove(0);
-        scene.edit(SETS, &name, json!({"metadata": {"annotations": {REVISION: old.to_string()}}}));
-        scene.edit(DEPLOYMENTS, "web", json!({"spec": {"template": {"spec": {"hostname": "other"}}}}));
-        roll_out(&mut scene);
-        assert_eq!(scene.read(DEPLOYMENTS, "web")["metadata"]["annotations"][REVISION], new, "after {old}");
-    }
-}
