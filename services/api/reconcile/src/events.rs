@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn the_tenth_message_of_a_reason_is_combined() {
-        let (mut all, text) = (Correlator::default(), |at: u64| EventText::normal("Created", format!("p{at}")));
+        let (mut all, text) =
+            (Correlator::default(), |at: u64| EventText::normal("Created", format!("p{at}")));
         for at in 1..=9 {
             assert_eq!(say(&mut all, "a", text(at), at), format!("#{at} x1 p{at}"));
         }

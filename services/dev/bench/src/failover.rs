@@ -95,7 +95,8 @@ impl Failover {
         ensure!(std::process::Command::new("kill").args(["-9", &cell.to_string()]).status()?.success());
         let mut pauses = try_join_all(clusters.iter().map(|(api, _)| write(api, killed))).await?;
         let fate = if returns { "starts again" } else { "stays dead" };
-        let what = format!("kill -9 of the cell that leads {groups} groups and {fate}, to each one's next write");
+        let what =
+            format!("kill -9 of the cell that leads {groups} groups and {fate}, to each one's next write");
         Ok(vec![
             Row::new(format!("{what}, p50"), percentile(&mut pauses, 50), "under 1 s"),
             Row::new(format!("{what}, p99"), percentile(&mut pauses, 99), "under 3 s"),

@@ -56,7 +56,11 @@ const MASKS: &[(&str, &str)] = &[
 
 /// What is said at some times and not at others, and means nothing. kubectl before 1.33 says this when the empty
 /// message with which every stream begins comes before it listens.
-const IDLE_WORDS: &[&str] = &["Unknown stream id 1, discarding message"];
+const IDLE_WORDS: &[&str] = &[
+    "Unknown stream id 1, discarding message",
+    // `kubectl wait` has what it waited for, and is surprised by its own hanging up.
+    r#"from the watch stream: context canceled\") has prevented the request from succeeding""#,
+];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transcript {

@@ -12,23 +12,23 @@
 mod certificates;
 mod companion;
 mod config;
+mod connect;
 mod drain;
 mod http_proxy;
+mod join;
 mod leave;
 mod lock;
-mod tunnel;
-mod connect;
-mod join;
 mod network;
 mod resolvers;
 mod run;
+mod tunnel;
 
+pub use companion::{CompanionOptions, companion};
 pub use config::{
     AgentError, Bootstrap, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig, TaintConfig,
     default_cni_bin_dir,
 };
-pub use companion::{CompanionOptions, companion};
 pub use http_proxy::HttpProxy;
-pub use leave::leave;
 pub use join::{JoinOptions, join};
+pub use leave::leave;
 pub use run::{run, stop_signal};

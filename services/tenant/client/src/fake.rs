@@ -53,7 +53,12 @@ struct State {
 impl FakeApi {
     pub fn new(clock: SharedClock) -> FakeApi {
         let state = State { revision: 1, ..State::default() };
-        FakeApi { state: Arc::new(Mutex::new(state)), revision: Arc::new(watch::channel(1).0), clock, ids: None }
+        FakeApi {
+            state: Arc::new(Mutex::new(state)),
+            revision: Arc::new(watch::channel(1).0),
+            clock,
+            ids: None,
+        }
     }
     /// With uids and generated names that are the same in every run.
     pub fn repeatable(clock: SharedClock) -> FakeApi {

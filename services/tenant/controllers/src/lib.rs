@@ -16,9 +16,9 @@ mod catalog;
 mod controller;
 mod convert;
 mod draft;
-mod references;
 #[cfg(test)]
 mod properties;
+mod references;
 mod runner;
 #[cfg(test)]
 mod scene;

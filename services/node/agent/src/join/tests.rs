@@ -1,4 +1,3 @@
-
 use super::*;
 
 const TOKEN: &str = "abcdef.0123456789abcdef";
