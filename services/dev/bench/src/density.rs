@@ -47,7 +47,7 @@ pub struct Density {
     /// Clusters with a heartbeating node
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     heartbeating: usize,
-    /// How many of these then take 10,000 renewals; waiting for their history to run out adds eleven minutes
+    /// How many of these then take 10,000 renewals, and then as many again; waiting out their history adds 17 minutes
     #[arg(long, default_value_t = 0)]
     aged: usize,
     /// Clusters to create and delete, twice; the aim is for 10,000
@@ -130,14 +130,16 @@ impl Density {
             if is_active && aged > 0 {
                 // The others' history fills meanwhile, which is not to be charged to the sample.
                 tokio::time::sleep(HISTORY).await;
-                let before = on.memory("cell")?;
-                try_join_all(clients[..aged].iter().map(age)).await?;
-                tokio::time::sleep(HISTORY).await;
-                let more = on.memory("cell")?.saturating_sub(before) / aged as u64;
-                let each = before.saturating_sub(empty) / count as u64 + more;
-                let what =
-                    format!("a sample of {aged} of them, once 10,000 entries have left the history, each");
-                rows.push(Row::new(what, format!("{} KiB", each >> 10), "under 1 MiB"));
+                let young = on.memory("cell")?.saturating_sub(empty) / count as u64;
+                // What the allocator keeps of a burst is kept once, and what clusters keep is kept again.
+                for (which, sample) in ["first", "second"].into_iter().zip(clients.chunks_exact(aged)) {
+                    let before = on.memory("cell")?;
+                    try_join_all(sample.iter().map(age)).await?;
+                    tokio::time::sleep(HISTORY).await;
+                    let each = young + on.memory("cell")?.saturating_sub(before) / aged as u64;
+                    let what = format!("a {which} {aged} of them, once 10,000 entries have left the history");
+                    rows.push(Row::new(what, format!("{} KiB each", each >> 10), "under 1 MiB"));
+                }
             }
             Ok(rows)
         };

@@ -8,6 +8,9 @@ use crate::{Expect, Key, Op, Rejected, Usage, Value};
 
 /// This part of the quota is there beyond it, for changes to what exists.
 const RESERVE: u64 = 16;
+/// What leads to a delete may grow by so many bytes, as a mark or a condition does, until usage is twice the quota:
+/// the reserve may be used up, or the quota lowered. An entry can be on its way out for ever, hence the bounds.
+const MARK_BYTES: i128 = 4096;
 /// An alarm is on while no more than this part of a quota is left: early enough to act before anything is refused.
 const ALARM: u64 = 10;
 
@@ -32,6 +35,7 @@ pub(crate) struct Growth {
     pub(crate) keys: i128,
     /// Whether it names a key that is not there.
     pub(crate) adds: bool,
+    pub(crate) leads_to_delete: bool,
 }
 
 impl Quota {
@@ -65,7 +69,11 @@ impl Quota {
     pub(crate) fn admit(self, usage: Usage, growth: &Growth) -> Result<(), Rejected> {
         let over =
             |used: u64, more: i128, limit: u64| more > 0 && i128::from(used) + more > i128::from(limit);
-        let reserve = if growth.adds { 0 } else { self.bytes / RESERVE };
+        let reserve = match growth {
+            Growth { adds: true, .. } => 0,
+            Growth { leads_to_delete: true, bytes: ..=MARK_BYTES, .. } => self.bytes,
+            _ => self.bytes / RESERVE,
+        };
         if over(usage.bytes, growth.bytes, self.bytes.saturating_add(reserve)) {
             return Err(Rejected::OverQuota { used: usage.bytes, quota: self.bytes });
         }

@@ -360,7 +360,7 @@ impl State {
     }
 
     fn check_quota(&self, command: &Command, quota: Quota) -> Result<(), Rejected> {
-        let mut growth = Growth::default();
+        let mut growth = Growth { leads_to_delete: command.leads_to_delete, ..Growth::default() };
         for op in command.ops.iter().filter(|op| &*op.key().collection != Quota::COLLECTION) {
             let found = self.find(op.key());
             growth.adds |= found.is_none();

@@ -136,7 +136,7 @@ pub struct Command {
     pub fence: Option<Term>,
     /// The proposer's wall clock, milliseconds since 1970; ages the history, decides nothing else.
     pub at_ms: i64,
-    /// It writes an entry that is on its way out, so a full disk should take it as it takes deletes.
+    /// It writes an entry that is on its way out, so a full disk or quota should take it as it takes deletes.
     pub leads_to_delete: bool,
 }
 

@@ -222,3 +222,30 @@ fn shared_bodies_are_held_once_and_stay_so_through_an_image() {
     let first = held(&spaces[0]);
     assert!(spaces.iter().chain([&restored]).all(|space| held(space) == first));
 }
+
+#[test]
+fn what_leads_to_a_delete_passes_a_lowered_quota_within_bounds() {
+    for (quota, more, leads_to_delete, taken) in [
+        (60_000, 100, true, true),
+        (60_000, 100, false, false),
+        (60_000, 5_000, true, false),
+        (40_000, 100, true, false),
+    ] {
+        let space = space(Limits::default());
+        let write =
+            |op| space.apply(Term(1), &Command { ops: vec![op], leads_to_delete, ..Command::default() });
+        let put = |bytes| {
+            let value = Value { body: "x".repeat(bytes).into(), ..Value::default() };
+            Op::Put {
+                key: Key::new("pods", "a"),
+                value,
+                expect: Expect::Any,
+                expires_at_ms: None,
+                shared: false,
+            }
+        };
+        write(put(100_000)).expect("there is room");
+        write(Quota { bytes: quota, keys: 10 }.to_op()).expect("no quota refuses this");
+        assert_eq!(write(put(100_000 + more)).is_ok(), taken, "{more} more under {quota}");
+    }
+}

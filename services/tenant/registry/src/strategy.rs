@@ -181,6 +181,10 @@ pub trait Strategy: Send + Sync {
     fn may_vanish(&self, _object: &Document) -> bool {
         true
     }
+    /// Whether other objects cannot go before the controller has written this one, even on a full disk.
+    fn holds_up_deletions(&self) -> bool {
+        false
+    }
     /// What a kind adds when an object is marked as deleted: a phase.
     fn mark(&self, _object: &mut Document, _now: Timestamp) {}
     /// DELETE answers with the object itself.

@@ -168,7 +168,9 @@ impl Registry {
                     put_within_limit(resource, key, stored, expect, self.now().as_millisecond())?
                 },
             );
-            let command = Command { leads_to_delete: new.is_deleting(), ..self.command(ctx, ops) };
+            let leads_to_delete =
+                new.is_deleting() || (ctx.fence.is_some() && resource.strategy().holds_up_deletions());
+            let command = Command { leads_to_delete, ..self.command(ctx, ops) };
             match self.group.write(command).await {
                 Ok(applied) => {
                     let first = applied.into_iter().next();

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use api_machinery::Object;
-use api_reconcile::{Action, Plan};
+use api_machinery::{Document, Object};
+use api_reconcile::{Action, EventText, Plan};
 use serde_json::{Value, json};
 
 use crate::catalog::{ResourceId, res};
@@ -37,6 +37,19 @@ pub(super) fn wake(world: &World, change: &Change<'_>, of: ResourceId, wake: &mu
     if new.is_none() && !is_same && change.kind != ChangeKind::Gone {
         world.selecting(of, change.object).for_each(|owner| wake(Key::of(of, owner)));
     }
+}
+
+/// A warning in the place of a `child` that its owner would release at once and then make again, for ever.
+pub(super) fn refuse_stray(
+    world: &World,
+    (of, owner): (ResourceId, &Object),
+    child: &Document,
+) -> Option<Action> {
+    world.selector(owner).filter(|selector| !selector.matches(&child.labels()))?;
+    let text = "the selector does not match what would be created: make this object again, with no label in its \
+        selector that the controller sets, such as pod-template-hash or controller-revision-hash";
+    let about = convert::regarding(&world.catalog().get(of).gvk, owner);
+    Some(Action::Event(about, EventText::warning("FailedCreate", text)))
 }
 
 /// The objects of the resource `children` that `owner` controls; or, if it has to adopt or release some first, the

@@ -268,6 +268,11 @@ pub(crate) fn resize(
     if creates.is_empty() && deletes.is_empty() {
         return None;
     }
+    if let Some(warning) =
+        creates.first().and_then(|pod| super::owners::refuse_stray(world, (of, owner), pod))
+    {
+        return resize(world, (of, owner), Vec::new(), deletes).or(Some(warning));
+    }
     let pods = &world.catalog().get(res::PODS).gvr;
     Some(Action::Spread(Spread {
         regarding: Some(convert::regarding(&world.catalog().get(of).gvk, owner)),

@@ -125,5 +125,7 @@ fn create(
     if let Some(annotations) = document.get("metadata.annotations") {
         revision["metadata"]["annotations"] = annotations.clone();
     }
-    Ok(convert::create(world, res::REVISIONS, Document::from_value(revision).unwrap_or_default()))
+    let revision = Document::from_value(revision).unwrap_or_default();
+    let warning = owners::refuse_stray(world, (of, owner), &revision);
+    Ok(warning.unwrap_or_else(|| convert::create(world, res::REVISIONS, revision)))
 }

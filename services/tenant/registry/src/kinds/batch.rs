@@ -17,6 +17,10 @@ const OLD_CONTROLLER_UID: &str = "controller-uid";
 const OLD_JOB_NAME: &str = "job-name";
 
 impl Strategy for Jobs {
+    /// A pod keeps its finalizer until the Job's status has counted it.
+    fn holds_up_deletions(&self) -> bool {
+        true
+    }
     fn generation(&self) -> Generation {
         Generation::OnSpec
     }

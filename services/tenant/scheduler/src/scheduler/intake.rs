@@ -93,7 +93,10 @@ impl Scheduler {
         match configuration::read(object) {
             Ok(configuration) => self.configure(configuration),
             Err(errors) => {
-                let what = format!("{errors}; the scheduler goes on as before");
+                let what = format!(
+                    "{errors}; until this is mended the scheduler keeps the last valid configuration, \
+                    or has the defaults once it has restarted or dozed"
+                );
                 let text = EventText::warning("InvalidConfiguration", what).action("Configuring");
                 let map = Regarding {
                     api_version: "v1".to_owned(),

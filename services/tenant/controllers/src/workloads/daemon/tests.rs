@@ -72,3 +72,12 @@ fn a_pod_that_keeps_failing_is_replaced_ever_later() {
     }
     scene.assert_said("FailedDaemonPod: Found failed daemon pod d/web-");
 }
+
+#[test]
+fn a_selector_that_rules_out_the_hash_gets_a_warning_and_no_revisions() {
+    let mut scene =
+        scene(json!({"selector": {"matchExpressions": [{"key": HASH, "operator": "DoesNotExist"}]}}));
+    scene.round(SETS, "web");
+    assert!(scene.names(res::REVISIONS).is_empty());
+    scene.assert_said("FailedCreate: the selector does not match");
+}

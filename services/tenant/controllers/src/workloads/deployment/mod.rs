@@ -348,6 +348,10 @@ impl Round<'_> {
             },
         });
         let Some(mut set) = Document::from_value(value) else { return true };
+        if let Some(warning) = owners::refuse_stray(self.world, (res::DEPLOYMENTS, self.object), &set) {
+            self.plan.push(warning);
+            return true;
+        }
         sets::annotate(&self.document, &mut set, last + 1, false);
         sets::note_size(&mut set, self.replicas(), limits.most());
         self.plan.push(convert::create(self.world, res::REPLICA_SETS, set).reported(

@@ -90,3 +90,13 @@ fn an_annotation_rolls_back() {
         scene.assert_said(event);
     }
 }
+
+#[test]
+fn a_selector_that_names_a_hash_gets_a_warning_and_no_sets() {
+    let labels = json!({HASH_LABEL: "x"});
+    let mut scene =
+        scene(json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}}}));
+    scene.round(DEPLOYMENTS, "web");
+    assert!(scene.names(SETS).is_empty());
+    scene.assert_said("FailedCreate: the selector does not match");
+}
