@@ -121,6 +121,35 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
 }
 
 #[test]
+fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
+    const JOBS: &str = "/apis/batch/v1/namespaces/going/jobs";
+    let fleet = Fleet::start(Options::default())?;
+    let api = ApiClient::new(&fleet.kubeconfig()?)?;
+    let make = |path: &str, object: Value| RUNTIME.block_on(api.create(path, &object));
+    let until = |path: &str, holds: fn(&Value) -> bool| -> Result<()> {
+        let deadline = Instant::now() + Duration::from_secs(90);
+        loop {
+            let (_, found) = RUNTIME.block_on(api.call(Method::GET, path, None))?;
+            if holds(&found) {
+                return Ok(());
+            }
+            ensure!(Instant::now() < deadline, "{found}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    };
+    make(MAPS, json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_000)}}))?;
+    make("/api/v1/namespaces", json!({"metadata": {"name": "going"}}))?;
+    let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "x"}]});
+    make(JOBS, json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": pod}}}))?;
+    until(&format!("{JOBS}/j"), |job| job["status"]["active"] == 1)?;
+    run(&fleet, "store quota demo --mib 1")?;
+    let grown = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_100)}});
+    ensure!(RUNTIME.block_on(api.call(Method::PUT, &format!("{MAPS}/large"), Some(&grown)))?.0 == 403);
+    RUNTIME.block_on(api.call(Method::DELETE, "/api/v1/namespaces/going", None))?;
+    until("/api/v1/namespaces/going", |answer| answer["code"] == 404)
+}
+
+#[test]
 fn a_stopped_cell_is_inspected_and_left_as_it_was() -> Result<()> {
     let mut fleet = Fleet::start(Options::default())?;
     let (folder, id) = (cell(&fleet), demo_id(&fleet)?);
