@@ -74,7 +74,7 @@ async fn story(folder: std::path::PathBuf) {
 
     let kubelet = Kubelet::run(config.clone(), &Tasks::new()).await.unwrap();
     let mut ready = kubelet.ready();
-    tokio::time::timeout(Duration::from_secs(90), ready.wait_for(|ready| *ready)).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(10), ready.wait_for(|ready| *ready)).await.unwrap().unwrap();
     let node = cluster.get("/api/v1/nodes/n1").await.unwrap();
     assert_eq!(node.pointer("/status/nodeInfo/kubeletVersion"), Some(&json!("v1.36.0")));
     assert!(cluster.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n1").await.is_some());
@@ -173,7 +173,7 @@ async fn story(folder: std::path::PathBuf) {
     deleted["metadata"]["deletionGracePeriodSeconds"] = json!(5);
     let ending = Instant::now();
     cluster.put(POD, deleted).await;
-    for _ in 0..2400 {
+    for _ in 0..200 {
         if cluster.get(POD).await.is_none() {
             break;
         }
@@ -183,7 +183,7 @@ async fn story(folder: std::path::PathBuf) {
     println!("delete to gone: {} ms", ending.elapsed().as_millis());
     let uid = pod()["metadata"]["uid"].as_str().unwrap().to_owned();
     let pod_folder = folder.join("kubelet/pods").join(&uid);
-    for _ in 0..2400 {
+    for _ in 0..100 {
         if !pod_folder.exists() {
             break;
         }
@@ -230,14 +230,14 @@ fn pod() -> Value {
 
 async fn until(cluster: &FakeApi, what: &str, enough: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
-    for _ in 0..12_000 {
+    for _ in 0..3000 {
         last = cluster.get(POD).await.unwrap_or_default();
         if enough(&last) {
             return last;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("the pod is not {what} within 120 s: {:#}", last["status"]);
+    panic!("the pod is not {what} within 30 s: {:#}", last["status"]);
 }
 
 fn is_ready(pod: &Value) -> bool {
@@ -391,6 +391,6 @@ async fn session(
             said.push(message);
         }
     };
-    tokio::time::timeout(Duration::from_secs(90), exchange).await.expect("the session ends");
+    tokio::time::timeout(Duration::from_secs(20), exchange).await.expect("the session ends");
     said
 }
