@@ -75,6 +75,7 @@ fn refusal(attribute: &Attribute, present: &Object, state: &Object) -> Option<Di
     let new = state.known(attribute.name)?;
     let show = |value: &Value| match value {
         Value::Text(text) => text.clone(),
+        Value::Bool(yes) => yes.to_string(),
         other => format!("{other:?}"),
     };
     let summary = format!(

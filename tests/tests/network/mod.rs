@@ -1,6 +1,9 @@
 //! The network of two real nodes, by kubectl. What each part does with packets is in that part's own tests; this
 //! is about the way from the API to the kernel.
 
+mod admin;
+mod dual_stack;
+
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -22,6 +25,7 @@ fn session(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
     pods_meet(fleet, kubectl).context("Services and host ports")?;
     dns_follows_its_config_map(kubectl).context("DNS")?;
     policies_hold(fleet, kubectl).context("policies")?;
+    admin::policies_hold_while_they_are_defined(fleet, kubectl).context("the administrator's policies")?;
     the_silent_node_is_reported(fleet, kubectl).context("silent node")?;
     kubectl.ok("delete pod web")?;
     no_trace(fleet, &["bwp", "CNI-DN"])

@@ -18,6 +18,9 @@ pub struct Assignment {
     pub name: Slug,
     pub organization: Slug,
     pub kubernetes_version: String,
+    /// Whether it is founded with both IP families. From then on its store knows.
+    #[serde(default)]
+    pub dual_stack: bool,
     /// TLS server name through the gateway.
     pub server_name: String,
     /// `ip:port` of the gateway; the first one goes into cluster-info.
@@ -174,6 +177,7 @@ mod tests {
             name: "demo".parse().unwrap(),
             organization: "acme".parse().unwrap(),
             kubernetes_version: "v1.36.0".to_owned(),
+            dual_stack: true,
             server_name: "c1.roadstead.local".to_owned(),
             gateway_addresses: vec!["127.0.0.1:6443".parse().unwrap()],
             generation: 1,

@@ -311,6 +311,7 @@ pub(crate) async fn make(cell: &Shared, assignment: &Assignment) -> Result<Group
         client_ca_pem: pki.ca_pem().to_owned(),
         front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
         defaults: tenant_auth::policy::default_objects(),
+        dual_stack: assignment.dual_stack,
     })?;
     Ok(if cells.len() > 1 {
         cell.host.found(id, &cells, first).await?
@@ -383,6 +384,7 @@ fn start_loops(
     let pki = hosted.plane.pki().clone();
     let config = tenant_controllers::Config {
         cluster_info: hosted.cluster_info(),
+        dual_stack: bootstrap::is_dual_stack(hosted.group.space()),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
             server_name: hosted.assignment().server_name,

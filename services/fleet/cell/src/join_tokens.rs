@@ -69,7 +69,7 @@ pub(crate) async fn create_for(
     description: &str,
     request: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
-    crate::kubeadm::publish(&as_manager(hosted), &hosted.assignment().kubernetes_version).await;
+    crate::kubeadm::publish(&as_manager(hosted), &hosted.assignment()).await;
     let Some(id) = id_of(request) else { return create(hosted, now, lifetime, description).await };
     let token = Token { id, request, ..Token::fresh() };
     let expires = now + lifetime.min(LONGEST);

@@ -9,7 +9,9 @@
 use api_machinery::{Document, Gvr};
 use serde_json::json;
 use tenant_client::{CreateOptions, SharedApi};
-use tenant_registry::bootstrap::SERVICE_CIDR;
+use tenant_registry::bootstrap::service_cidrs;
+
+use crate::assignments::Assignment;
 
 const NAMESPACE: &str = "kube-system";
 
@@ -22,10 +24,12 @@ serverTLSBootstrap: true
 ";
 
 /// Makes those that are missing. Failing is no reason to withhold a token: our own agent reads neither.
-pub(crate) async fn publish(api: &SharedApi, version: &str) {
+pub(crate) async fn publish(api: &SharedApi, assignment: &Assignment) {
+    let (version, services) =
+        (&assignment.kubernetes_version, service_cidrs(assignment.dual_stack).join(","));
     let cluster = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\nkubernetesVersion: {version}\n\
-         networking:\n  dnsDomain: cluster.local\n  serviceSubnet: {SERVICE_CIDR}\n\
+         networking:\n  dnsDomain: cluster.local\n  serviceSubnet: {services}\n\
          dns:\n  disabled: true\nproxy:\n  disabled: true\n"
     );
     let maps = Gvr::core("configmaps");

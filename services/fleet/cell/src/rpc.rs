@@ -380,6 +380,7 @@ fn parse(given: fleet_rpc::Assignment) -> Result<Assignment, Status> {
         name: given.name.parse().map_err(|error| invalid(&error))?,
         organization: given.organization.parse().map_err(|error| invalid(&error))?,
         kubernetes_version: given.kubernetes_version,
+        dual_stack: given.dual_stack,
         server_name: given.server_name,
         gateway_addresses: given
             .gateway_addresses

@@ -53,6 +53,9 @@ pub struct Cluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hibernation: Option<Hibernation>,
     pub kubernetes_version: String,
+    /// Pods have, and Services may have, IPv6 addresses as well as IPv4 ones.
+    #[serde(default)]
+    pub dual_stack: bool,
     /// Members that its Raft group is to have: 1, 3 or 5.
     #[serde(default = "one")]
     pub replicas: u8,
@@ -99,6 +102,9 @@ pub struct CreateCluster {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
+    /// Gives pods and Services IPv6 addresses as well as IPv4 ones. It cannot be changed later; forks inherit it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dual_stack: bool,
 }
 
 impl CreateCluster {
@@ -110,6 +116,7 @@ impl CreateCluster {
             replicas: None,
             provider: None,
             labels: Labels::new(),
+            dual_stack: false,
         }
     }
 }

@@ -26,6 +26,10 @@ use crate::http_proxy::HttpProxy;
 use crate::lock::Lock;
 use crate::{join, network, run, tunnel};
 
+/// In the data directory, for `node leave`: what the companion last ran with, and a link to the kubelet's kubeconfig.
+pub(crate) const RECORD: &str = "companion.yaml";
+pub(crate) const KUBECONFIG_LINK: &str = "companion.kubeconfig";
+
 /// A kubelet replaces its certificate with a tenth of its life left: a minute of the shortest there is.
 const REREAD_EVERY: Duration = Duration::from_secs(30);
 
@@ -63,9 +67,10 @@ pub async fn companion(
     config.tls_server_name = kubelet.tls_server_name;
     config.proxy = options.proxy;
     config.cni_bin_dir = options.cni_bin_dir;
-    config.network.cni_conf_dir = Some(options.cni_conf_dir);
+    config.network.cni_conf_dir = Some(join::absolute(&options.cni_conf_dir)?);
     config.network.services = options.services;
     let _lock = Lock::take(&config.data_dir)?;
+    record(&config, &join::absolute(&options.kubeconfig)?)?;
     node_network::node::prepare().await?;
 
     let identity = Arc::new(Identity::default());
@@ -77,6 +82,7 @@ pub async fn companion(
         let client = connector.client(None)?;
         let (address, port) = registered(&client, &config.name).await;
         config.kubelet_port = port;
+        config.node_ipv6 = network::dual_stack::second_address(&config, &connector, address).await?;
         let api_at = tunnel::start(&config, &connector, &client, address, &tasks).await?;
         network::start(&config, &connector, address, api_at, &run::resolvers(&config), &tasks).await?;
         on_ready(&config.name);
@@ -85,6 +91,27 @@ pub async fn companion(
     let result = stop.run_until_cancelled(serve).await.unwrap_or(Ok(()));
     tasks.stop(run::PART_PATIENCE).await;
     result
+}
+
+fn record(config: &NodeConfig, kubeconfig: &Path) -> Result<(), AgentError> {
+    let path = config.data_dir.join(KUBECONFIG_LINK);
+    // If it stays, making it anew says so.
+    let _ = std::fs::remove_file(&path);
+    std::os::unix::fs::symlink(kubeconfig, &path).map_err(|cause| AgentError::File {
+        what: "the link",
+        path,
+        cause,
+    })?;
+    config.write(&config.data_dir.join(RECORD))
+}
+
+/// A client with the rights of the kubelet beside which the companion of `config` ran.
+pub(crate) fn kubelets_client(config: &NodeConfig) -> Result<kube::Client, AgentError> {
+    let link = config.data_dir.join(KUBECONFIG_LINK);
+    let kubelet = Credentials::read(&link.read_link().unwrap_or(link))?;
+    let identity = Arc::new(Identity::default());
+    identity.set(&kubelet.client)?;
+    Connector::trusting(Target::of(config)?, &kubelet.ca_pem, Some(identity))?.client(None)
 }
 
 /// Address and port as the kubelet registered them, which are what the API server will ask the tunnel for.

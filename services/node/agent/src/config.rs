@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use node_network::Subnet;
-use node_network::underlay::{Mode, UnderlayError};
+use node_network::underlay::{Ipv6Ranges, Mode, UnderlayError};
 use serde::{Deserialize, Serialize};
 
 use crate::http_proxy::HttpProxy;
@@ -36,6 +36,9 @@ pub struct NodeConfig {
     /// The address that others reach this node at; the one that leads to the server if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_ip: Option<IpAddr>,
+    /// Its second address. If absent, and the cluster is dual-stack: one of the interface that has the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_ipv6: Option<IpAddr>,
     #[serde(default)]
     pub cluster: ClusterAddresses,
     /// The process was started in namespaces of its own (`node_network::launch`) and makes them its own.
@@ -132,21 +135,28 @@ impl std::fmt::Debug for Bootstrap {
 pub struct ClusterAddresses {
     pub service_cidr: Subnet,
     pub pod_cidr: Subnet,
+    /// What a dual-stack cluster has beside those two.
+    pub ipv6: Ipv6Ranges,
     /// The Service `kubernetes`.
     pub api_service: IpAddr,
     pub dns_service: IpAddr,
     pub domain: String,
 }
 
+impl ClusterAddresses {
+    /// Those of Services and pods, in both families.
+    pub fn ranges(&self) -> [Subnet; 4] {
+        [self.service_cidr, self.pod_cidr, self.ipv6.service_cidr, self.ipv6.pod_cidr]
+    }
+}
+
 impl Default for ClusterAddresses {
     fn default() -> ClusterAddresses {
-        let net = |a, b, prefix| {
-            let base = IpAddr::V4(Ipv4Addr::new(a, b, 0, 0));
-            Subnet::new(base, prefix).unwrap_or_else(|| unreachable!("a prefix of 16 fits IPv4"))
-        };
+        let net = |text: &str| text.parse().unwrap_or_else(|_| unreachable!("{text} is a range"));
         ClusterAddresses {
-            service_cidr: net(10, 96, 16),
-            pod_cidr: net(10, 244, 16),
+            service_cidr: net("10.96.0.0/16"),
+            pod_cidr: net("10.244.0.0/16"),
+            ipv6: Ipv6Ranges { service_cidr: net("fd52:10:96::/112"), pod_cidr: net("fd52:10:244::/56") },
             api_service: IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1)),
             dns_service: IpAddr::V4(Ipv4Addr::new(10, 96, 0, 10)),
             domain: "cluster.local".to_owned(),
@@ -199,6 +209,7 @@ impl NodeConfig {
             proxy: None,
             bootstrap: None,
             node_ip: None,
+            node_ipv6: None,
             cluster: ClusterAddresses::default(),
             own_namespaces: false,
             stop_with_parent: false,

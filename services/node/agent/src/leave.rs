@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base_net::tasks::Tasks;
 use futures::future::try_join_all;
-use node_network::{cgroups, requirements};
+use node_network::{cgroups, cni, requirements};
 use node_runtime::{Cri, CriError};
 use rustix::process::{Signal, kill_process};
 use tokio::time::Instant;
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{AgentError, CONFIG_FILE, NodeConfig};
 use crate::connect::{Connector, Identity, Target};
 use crate::lock::Lock;
-use crate::{drain, join, network, run};
+use crate::{companion, drain, join, network, run};
 
 /// Longer than an agent waits for all of its parts together.
 const AGENT_PATIENCE: Duration = Duration::from_secs(60);
@@ -33,14 +33,18 @@ const GRACE_S: i64 = 30;
 
 /// What goes of the data directory, by name: whatever else is in there is not ours to delete.
 const FOLDERS: [&str; 5] = ["kubelet/pods", "kubelet/logs", "containerd", "cni", "pki"];
-const FILES: [&str; 4] = ["containerd.toml", "containerd.log", "resolv.conf", CONFIG_FILE];
+const FILES: [&str; 5] =
+    [network::dual_stack::FILE, "containerd.toml", "containerd.log", "resolv.conf", CONFIG_FILE];
 
 /// Takes the node of `data_dir` off this machine and answers its name. Without `drain_within` the cluster is
 /// not asked, and pods are stopped where they are.
 pub async fn leave(data_dir: &Path, drain_within: Option<Duration>) -> Result<String, AgentError> {
     requirements::check()?;
     base_net::tls::install_crypto_provider();
-    let config = joined(data_dir)?;
+    let config = match joined(data_dir, CONFIG_FILE) {
+        Err(AgentError::NotJoined { .. }) => return leave_as_companion(data_dir, drain_within).await,
+        other => other?,
+    };
     if let Some(patience) = drain_within {
         drain_with_agent(&config, patience).await?;
     }
@@ -53,13 +57,28 @@ pub async fn leave(data_dir: &Path, drain_within: Option<Duration>) -> Result<St
     run::sweep(&config).await;
     cgroups::sweep(&config.cgroup_root()).await;
     network::clean().await?;
+    if let Ok(former) = joined(data_dir, companion::RECORD) {
+        remove_companions_files(&former)?;
+    }
     remove_files(&config)?;
     Ok(config.name)
 }
 
+/// Kubelet, runtime and the pods that no drain ends are not ours: `kubeadm reset` is for those.
+async fn leave_as_companion(data_dir: &Path, drain_within: Option<Duration>) -> Result<String, AgentError> {
+    let config = joined(data_dir, companion::RECORD)?;
+    if let Some(patience) = drain_within {
+        drain::drain(&companion::kubelets_client(&config)?, &config.name, patience).await?;
+    }
+    let _lock = end_agent(&config).await?;
+    network::clean().await?;
+    remove_companions_files(&config)?;
+    Ok(config.name)
+}
+
 /// The node that lives in `data_dir`. A copy of the folder still names the original, which must not go in its place.
-fn joined(data_dir: &Path) -> Result<NodeConfig, AgentError> {
-    let file = data_dir.join(CONFIG_FILE);
+fn joined(data_dir: &Path, file: &str) -> Result<NodeConfig, AgentError> {
+    let file = data_dir.join(file);
     let config = file.exists().then(|| NodeConfig::read(&file)).transpose()?;
     config
         .filter(|config| config.data_dir.canonicalize().ok() == data_dir.canonicalize().ok())
@@ -117,12 +136,6 @@ async fn remove_pods(socket: &Path) -> Result<(), CriError> {
 }
 
 fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
-    let check = |path: &Path, removed: io::Result<()>| match removed {
-        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-            Err(AgentError::File { what: "what the node left in", path: path.to_owned(), cause })
-        }
-        _ => Ok(()),
-    };
     let folders = FOLDERS.map(|name| config.data_dir.join(name));
     for folder in [run::containerd_state(config)].iter().chain(&folders) {
         // Stops at a mount: a volume that would not unmount keeps its data.
@@ -132,4 +145,24 @@ fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
         check(&file, std::fs::remove_file(&file))?;
     }
     Ok(())
+}
+
+fn remove_companions_files(config: &NodeConfig) -> Result<(), AgentError> {
+    let (conf, addresses) = (cni::file_in(&network::conf_dir(config)), config.data_dir.join("cni"));
+    check(&conf, std::fs::remove_file(&conf))?;
+    check(&addresses, node_volumes::remove_tree(&addresses))?;
+    for name in [network::dual_stack::FILE, companion::KUBECONFIG_LINK, companion::RECORD] {
+        let file = config.data_dir.join(name);
+        check(&file, std::fs::remove_file(&file))?;
+    }
+    Ok(())
+}
+
+fn check(path: &Path, removed: io::Result<()>) -> Result<(), AgentError> {
+    match removed {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+            Err(AgentError::File { what: "what the node left in", path: path.to_owned(), cause })
+        }
+        _ => Ok(()),
+    }
 }

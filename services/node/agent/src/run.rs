@@ -123,7 +123,7 @@ struct Agent {
 }
 
 impl Agent {
-    async fn start(config: NodeConfig, tasks: &Tasks) -> Result<Agent, AgentError> {
+    async fn start(mut config: NodeConfig, tasks: &Tasks) -> Result<Agent, AgentError> {
         // Read before /run is our own, where systemd keeps the real list.
         let resolvers = resolvers(&config);
         if config.own_namespaces {
@@ -151,7 +151,9 @@ impl Agent {
                 cause: Box::new(cause),
             })?,
         };
-        warn_of_skew(&client, &target).await;
+        let second = network::dual_stack::second_address(&config, &connector, address);
+        let (second, ()) = tokio::join!(second, warn_of_skew(&client, &target));
+        config.node_ipv6 = second?;
 
         let api_at = tunnel::start(&config, &connector, &client, address, tasks).await?;
         let network = network::start(&config, &connector, address, api_at, &resolvers, tasks).await?;
@@ -314,7 +316,7 @@ fn kubelet_config(
         client,
         cri_socket: containerd.socket().to_path_buf(),
         cgroup_root: config.cgroup_root(),
-        node_ips: vec![address],
+        node_ips: [address].into_iter().chain(config.node_ipv6).collect(),
         cluster_dns: vec![config.cluster.dns_service],
         cluster_domain: config.cluster.domain.clone(),
         resolv_conf,

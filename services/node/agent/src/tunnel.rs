@@ -11,8 +11,10 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::runtime::{WatchStreamExt, reflector, watcher};
+use node_network::shares::Shares;
+use rustix::net::sockopt;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::config::{AgentError, NodeConfig};
@@ -28,6 +30,10 @@ const API_PORT: u16 = 10443;
 
 /// Connections of pods to the Service `kubernetes` at a time; each is a stream of the tunnel.
 const API_CONNECTIONS: usize = 400;
+/// Silence after which a pod is asked whether it is still there: one that went without a word holds slots.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+/// A pod that is refused must not fill the log instead.
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Keeps the tunnel up as long as `tasks`. Answers where connections to the Service `kubernetes` are taken.
 pub async fn start(
@@ -69,12 +75,11 @@ pub async fn start(
 /// machine by the ports that it declares.
 fn is_allowed(to: SocketAddr, node: IpAddr, config: &NodeConfig, host_pods: &[Arc<Pod>]) -> bool {
     let (ip, port) = (to.ip(), to.port());
-    if ip == node {
+    if ip == node || Some(ip) == config.node_ipv6 {
         return port == config.kubelet_port || host_pods.iter().any(|pod| declares(pod, port));
     }
     (ip == Ipv4Addr::LOCALHOST && port == config.kubelet_port)
-        || config.cluster.pod_cidr.contains(ip)
-        || config.cluster.service_cidr.contains(ip)
+        || config.cluster.ranges().iter().any(|range| range.contains(ip))
 }
 
 fn declares(pod: &Pod, port: u16) -> bool {
@@ -88,22 +93,31 @@ fn declares(pod: &Pod, port: u16) -> bool {
 
 /// Carries what pods send to the Service `kubernetes` to the API server, as it is: their TLS ends there.
 async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
-    let slots = Arc::new(Semaphore::new(API_CONNECTIONS));
+    let slots = Shares::new(API_CONNECTIONS);
+    let mut warned: Option<Instant> = None;
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "accepting a connection to the Service kubernetes failed");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        let Ok(slot) = slots.clone().try_acquire_owned() else { continue };
+        let Some(slot) = slots.take(from.ip()) else {
+            if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
+                warned = Some(Instant::now());
+                warn!(pod = %from.ip(), "a pod has its share of connections to the Service kubernetes");
+            }
+            continue;
+        };
         let tunnel = tunnel.clone();
         // Ends with its connection; when the node stops, the tunnel and with it every stream is cut.
         tokio::spawn(async move {
             let _slot = slot;
             let _ = stream.set_nodelay(true);
+            let _ = sockopt::set_tcp_keepidle(&stream, KEEPALIVE)
+                .and(sockopt::set_socket_keepalive(&stream, true));
             match tunnel.dial(APISERVER).await {
                 Ok(remote) => {
                     if let Err(error) = base_net::relay(stream, remote).await {
@@ -124,7 +138,10 @@ mod tests {
 
     #[test]
     fn the_tunnel_reaches_the_kubelet_pods_and_services_only() {
-        let config = NodeConfig::new("n", "/data", "https://server");
+        let config = NodeConfig {
+            node_ipv6: "fd00::10".parse().ok(),
+            ..NodeConfig::new("n", "/data", "https://server")
+        };
         let node = "172.31.240.10".parse().unwrap();
         let ports = json!([{"containerPort": 9443}, {"containerPort": 22, "protocol": "UDP"}]);
         let webhook = json!({"spec": {"containers": [{"name": "main", "ports": ports}]}});
@@ -135,6 +152,9 @@ mod tests {
             ("172.31.240.10:9443", true),
             ("10.244.3.4:8080", true),
             ("10.96.0.50:443", true),
+            ("[fd52:10:244:3::4]:8080", true),
+            ("[fd00::10]:9443", true),
+            ("[fd00::10]:22", false),
             ("127.0.0.1:22", false),
             ("127.0.0.1:9443", false),
             ("172.31.240.10:22", false),

@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
+use node_pinning::HugePages;
 use node_runtime::cri::{Image, RuntimeCondition};
 use serde_json::json;
 use tokio::sync::watch;
@@ -97,10 +98,23 @@ async fn try_register(nodes: &Api<Node>, config: &Config) -> Result<String, kube
     }
 }
 
+/// Addresses are merged by their type, which the two of a dual-stack node share. So those that are `present` are
+/// replaced as a whole, keeping the types that others report.
+fn status_patch(status: &NodeStatus, present: Option<Vec<NodeAddress>>) -> serde_json::Value {
+    let mut patch = json!({ "status": status });
+    if let (Some(own), Some(present)) = (&status.addresses, present) {
+        let others = present.iter().filter(|one| own.iter().all(|own| own.type_ != one.type_));
+        let all = own.iter().chain(others).map(|one| json!(one));
+        patch["status"]["addresses"] = all.chain([json!({ "$patch": "replace" })]).collect();
+    }
+    patch
+}
+
 /// Keeps the status true, for ever. `ready` hears whether the node can take pods.
 pub async fn keep_status(shared: Arc<Shared>, kubelet_port: u16, ready: watch::Sender<bool>) {
     let nodes = Api::<Node>::all(shared.config.client.clone());
     let mut told: Option<(NodeStatus, Duration)> = None;
+    let mut devices = shared.hardware.plugins.changes();
     let (mut pressure, node) = (shared.pressure.subscribe(), shared.cluster.node());
     loop {
         // The node controller has written over what was told, while this node could not be heard.
@@ -119,13 +133,16 @@ pub async fn keep_status(shared: Arc<Shared>, kubelet_port: u16, ready: watch::S
                 || without_heartbeats(old) != without_heartbeats(&status)
         });
         if due {
-            if told.is_none() {
+            let mut addresses =
+                node.borrow().as_ref().and_then(|node| node.status.as_ref()?.addresses.clone());
+            if told.is_none() || addresses.is_none() {
                 // A restarted kubelet must not move the times of conditions that did not change.
                 if let Ok(known) = nodes.get(&shared.config.node_name).await {
                     keep_transitions(&mut status, known.status.as_ref());
+                    addresses = known.status.and_then(|known| known.addresses);
                 }
             }
-            let patch = Patch::Strategic(json!({ "status": status }));
+            let patch = Patch::Strategic(status_patch(&status, addresses));
             match nodes.patch_status(&shared.config.node_name, &PatchParams::default(), &patch).await {
                 Ok(_) => {
                     let was = told.as_ref().and_then(|(old, _)| condition(old, "Ready").map(str::to_owned));
@@ -146,8 +163,11 @@ pub async fn keep_status(shared: Arc<Shared>, kubelet_port: u16, ready: watch::S
             }
         }
         let pause = if is_ready && told.is_some() { LOOK_EVERY } else { LOOK_EVERY_UNTIL_READY };
-        // Whichever comes first.
-        let _ = tokio::time::timeout(pause, pressure.changed()).await;
+        tokio::select! {
+            _ = tokio::time::timeout(pause, pressure.changed()) => {}
+            // Not at once: a plug-in may send lists as fast as it likes.
+            Ok(()) = devices.changed() => tokio::time::sleep(LOOK_EVERY_UNTIL_READY).await,
+        }
     }
 }
 
@@ -229,10 +249,17 @@ async fn look(shared: &Shared, kubelet_port: u16, now: Timestamp) -> NodeStatus 
         .map(|ip| NodeAddress { type_: "InternalIP".to_owned(), address: ip.to_string() })
         .collect();
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: config.node_name.clone() });
+    let huge_pages = &shared.hardware.huge_pages;
+    let (mut capacity, mut allocatable) =
+        (resources(&config.capacity, huge_pages), allocatable(config, huge_pages));
+    for (name, all, healthy) in shared.hardware.plugins.counts() {
+        capacity.insert(name.clone(), Quantity(all.to_string()));
+        allocatable.insert(name, Quantity(healthy.to_string()));
+    }
     NodeStatus {
         addresses: Some(addresses),
-        allocatable: Some(allocatable(config)),
-        capacity: Some(resources(&config.capacity)),
+        allocatable: Some(allocatable),
+        capacity: Some(capacity),
         conditions: Some(node_conditions(&pressure, readiness, now)),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(kubelet_port) }),
@@ -376,7 +403,7 @@ fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
     status
 }
 
-fn resources(capacity: &Capacity) -> BTreeMap<String, Quantity> {
+fn resources(capacity: &Capacity, huge_pages: &[HugePages]) -> BTreeMap<String, Quantity> {
     let cpu = match capacity.cpu_millis % 1000 {
         0 => (capacity.cpu_millis / 1000).to_string(),
         _ => format!("{}m", capacity.cpu_millis),
@@ -389,12 +416,15 @@ fn resources(capacity: &Capacity) -> BTreeMap<String, Quantity> {
         ("hugepages-1Gi", "0".to_owned()),
         ("hugepages-2Mi", "0".to_owned()),
     ];
-    rows.into_iter().map(|(name, value)| (name.to_owned(), Quantity(value))).collect()
+    let huge = huge_pages.iter().map(|size| (size.resource(), Quantity(format!("{}Ki", size.bytes / 1024))));
+    rows.into_iter().map(|(name, value)| (name.to_owned(), Quantity(value))).chain(huge).collect()
 }
 
 /// What a container's limit is when it set none, and the sum that pods may ask for.
-pub fn allocatable(config: &Config) -> BTreeMap<String, Quantity> {
-    resources(&config.machine.allocatable(&config.capacity))
+pub fn allocatable(config: &Config, huge_pages: &[HugePages]) -> BTreeMap<String, Quantity> {
+    let mut left = config.machine.allocatable(&config.capacity);
+    left.memory_bytes = left.memory_bytes.saturating_sub(huge_pages.iter().map(|size| size.bytes).sum());
+    resources(&left, huge_pages)
 }
 
 fn image_list(mut images: Vec<Image>) -> Vec<ContainerImage> {
@@ -449,7 +479,7 @@ mod tests {
     fn capacity_is_told_in_quantities() {
         let capacity =
             Capacity { cpu_millis: 1500, memory_bytes: 2 << 30, ephemeral_storage_bytes: 1 << 30, pods: 110 };
-        let told = resources(&capacity);
+        let told = resources(&capacity, &[]);
         for (name, value) in
             [("cpu", "1500m"), ("memory", "2097152Ki"), ("ephemeral-storage", "1048576Ki"), ("pods", "110")]
         {

@@ -64,6 +64,11 @@ pub fn write(config: &CniConfig) -> Result<(), CniError> {
     std::fs::rename(&draft, &path).map_err(failed)
 }
 
+/// Where [`write()`] puts the configuration.
+pub fn file_in(conf_dir: &Path) -> PathBuf {
+    conf_dir.join(FILE)
+}
+
 /// Another file in the folder would be taken by containerd if it sorts first; said before pods fail on it.
 pub fn check_folder(conf_dir: &Path) -> Result<(), CniError> {
     let Ok(entries) = std::fs::read_dir(conf_dir) else { return Ok(()) };
@@ -101,7 +106,7 @@ fn render(config: &CniConfig) -> String {
         .iter()
         .map(|cidr| json!({ "dst": if cidr.is_ipv4() { "0.0.0.0/0" } else { "::/0" } }))
         .collect();
-    let conf = json!({
+    let mut conf = json!({
         "cniVersion": "0.4.0",
         "name": "roadstead",
         "plugins": [
@@ -121,6 +126,15 @@ fn render(config: &CniConfig) -> String {
             { "type": "bandwidth", "capabilities": { "bandwidth": true } },
         ],
     });
+    // `ptp` waits two seconds for duplicate address detection, on a link with nobody else on it. `tuning` switches
+    // that off beforehand, but refuses to be first in the list.
+    if config.pod_cidrs.iter().any(|cidr| !cidr.is_ipv4())
+        && config.bin_dir.join("tuning").exists()
+        && let Some(plugins) = conf["plugins"].as_array_mut()
+    {
+        let tuning = json!({ "type": "tuning", "sysctl": { "net.ipv6.conf.default.accept_dad": "0" } });
+        plugins.splice(..0, [json!({ "type": "loopback" }), tuning]);
+    }
     format!("{conf:#}\n")
 }
 

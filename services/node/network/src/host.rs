@@ -144,6 +144,13 @@ impl HostNetwork {
         ] {
             run("ip", &[&["-n", &netns][..], step].concat(), None).await?;
         }
+        // For nodes of dual-stack clusters, among themselves: this machine is not made a router for IPv6.
+        let ipv6 = format!("fd52:{a}:{b}:{c}::{d}/64");
+        if let Err(error) =
+            run("ip", &["-n", &netns, "addr", "add", &ipv6, "dev", "eth0", "nodad"], None).await
+        {
+            debug!(%error, "a local node has no IPv6 address");
+        }
         Ok(NodeNetwork { netns, address, gateway: self.gateway, subnet: self.subnet })
     }
 

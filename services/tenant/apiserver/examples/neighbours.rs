@@ -119,6 +119,7 @@ async fn cluster() -> Result<Arc<ControlPlane>> {
         client_ca_pem: pki.ca_pem().to_owned(),
         front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
         defaults: policy::default_objects(),
+        dual_stack: false,
     })?;
     group.write(first).await?;
     Ok(ControlPlane::start(Config {

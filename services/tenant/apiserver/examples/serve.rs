@@ -40,6 +40,7 @@ async fn main() -> Result<()> {
         client_ca_pem: pki.ca_pem().to_owned(),
         front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
         defaults: policy::default_objects(),
+        dual_stack: false,
     })?;
     group.write(first).await?;
     let server_name = format!("{}.roadstead.local", tenant.dns_label());

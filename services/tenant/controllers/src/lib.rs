@@ -76,7 +76,7 @@ fn all_controllers(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(cluster::garbage::GarbageCollector::default()),
         Box::new(nodes::lifecycle::NodeLifecycle::default()),
         Box::new(nodes::eviction::TaintEviction::default()),
-        Box::new(nodes::ranges::PodRanges::new(config.pod_cidr, config.node_block_bits)),
+        Box::new(nodes::ranges::PodRanges::of_cluster(config.dual_stack)),
         Box::new(nodes::pod_gc::PodCollector::default()),
         Box::new(autoscaling::Autoscalers::default()),
         Box::new(addresses::cidrs::ServiceCidrs::default()),

@@ -43,9 +43,8 @@ pub struct Config {
     pub signer: Option<Arc<dyn Signer>>,
     /// Without one, Secrets of service accounts get no token.
     pub token_signer: Option<crate::TokenSigner>,
-    /// Pods' addresses, given out in blocks of `node_block_bits`.
-    pub pod_cidr: (std::net::Ipv4Addr, u8),
-    pub node_block_bits: u8,
+    /// Nodes get a block of IPv6 addresses for their pods too.
+    pub dual_stack: bool,
     /// Address of the Service `kubernetes`, and where it leads: what the cluster was made with.
     pub api_service: std::net::Ipv4Addr,
     pub api_end: (std::net::Ipv4Addr, u16),
@@ -64,8 +63,7 @@ impl Config {
             cluster_info: None,
             signer: None,
             token_signer: None,
-            pod_cidr: (std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
-            node_block_bits: 24,
+            dual_stack: false,
             api_service: std::net::Ipv4Addr::new(10, 96, 0, 1),
             // Nobody's address (RFC 5737). Pods reach the Service `kubernetes` through their node's agent and its
             // tunnel; nothing dials what the EndpointSlice holds. It becomes the gateway's address and the

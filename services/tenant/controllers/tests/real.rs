@@ -80,6 +80,7 @@ async fn start_on(
         client_ca_pem: pki.ca_pem().to_owned(),
         front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
         defaults: policy::default_objects(),
+        dual_stack: false,
     })
     .unwrap();
     group.write(first).await.unwrap();

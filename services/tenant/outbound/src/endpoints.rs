@@ -101,6 +101,12 @@ pub(crate) fn pick(
     if endpoints.iter().any(reachable) {
         endpoints.retain(reachable);
     }
+    // A pod behind a dual-stack Service need not listen in the second family: upstream dials `clusterIP`.
+    let ipv6_first = service.get_array("spec.ipFamilies").first().is_some_and(|family| family == "IPv6");
+    let is_primary = |endpoint: &Endpoint| endpoint.address.is_ipv6() == ipv6_first;
+    if endpoints.iter().any(is_primary) {
+        endpoints.retain(is_primary);
+    }
     if endpoints.is_empty() {
         return Err(format!("no endpoints available for service {name:?}"));
     }
@@ -169,6 +175,15 @@ mod tests {
             (
                 "NodePort",
                 json!([at("10.1.1.1", "n2"), at("10.1.1.2", "n1")]),
+                &["n1"],
+                "web",
+                443,
+                Ok("10.1.1.2:8443 n1"),
+            ),
+            // The one of the primary family.
+            (
+                "ClusterIP",
+                json!([vec![at("fd00::1", "n1"); 50], vec![at("10.1.1.2", "n1")]].concat()),
                 &["n1"],
                 "web",
                 443,

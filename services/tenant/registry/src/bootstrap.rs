@@ -27,8 +27,11 @@ use crate::strategy::Generation;
 
 /// Where keys and certificates live; the API has no way to name it.
 pub const KEYS: &str = "_keys";
-pub const SERVICE_CIDR: &str = "10.96.0.0/16";
 pub const KUBERNETES_IP: &str = "10.96.0.1";
+
+/// Present in a dual-stack cluster. Internal, so that neither an edited ServiceCIDR nor a restore can give Services
+/// other families than pods have.
+static DUAL_STACK: LazyLock<Key> = LazyLock::new(|| Key::new("_network", "dual-stack"));
 
 /// What is this cluster's own.
 pub struct Options {
@@ -40,6 +43,8 @@ pub struct Options {
     pub front_proxy_ca_pem: String,
     /// Further objects that every cluster has alike: RBAC.
     pub defaults: &'static [(Gvr, Document)],
+    /// Pods and Services get IPv6 addresses as well as IPv4 ones (KEP-563), for the cluster's whole life.
+    pub dual_stack: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -51,10 +56,12 @@ pub enum BootstrapError {
 /// The command that makes an empty key space a cluster.
 pub fn command(options: &Options) -> Result<Command, BootstrapError> {
     let mut ops = Vec::new();
-    for (name, content) in &options.keys {
+    let keys = options.keys.iter().map(|(name, content)| (Key::new(KEYS, *name), content.clone()));
+    let dual_stack = options.dual_stack.then(|| (DUAL_STACK.clone(), Bytes::new()));
+    for (key, body) in keys.chain(dual_stack) {
         ops.push(Op::Put {
-            key: Key::new(KEYS, *name),
-            value: store_mvcc::Value { body: content.clone(), stamp: Bytes::new() },
+            key,
+            value: store_mvcc::Value { body, stamp: Bytes::new() },
             expect: Expect::Absent,
             expires_at_ms: None,
             shared: false,
@@ -82,6 +89,17 @@ pub fn command(options: &Options) -> Result<Command, BootstrapError> {
         });
     }
     Ok(Command { ops, at_ms: options.now.as_millisecond(), ..Command::default() })
+}
+
+/// Whether the cluster was made with [`Options::dual_stack`].
+pub fn is_dual_stack(space: &Space) -> bool {
+    space.get(&DUAL_STACK).is_some()
+}
+
+/// The ranges of the default ServiceCIDR, the primary family's first.
+pub fn service_cidrs(dual_stack: bool) -> &'static [&'static str] {
+    const IPV4: &str = "10.96.0.0/16";
+    if dual_stack { &[IPV4, "fd52:10:96::/112"] } else { &[IPV4] }
 }
 
 /// Those of `defaults` that a cluster lacks, or has otherwise than a new one would.
@@ -396,7 +414,7 @@ fn own(options: &Options) -> Vec<(Gvr, Document)> {
     let ranges = stamped(json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
         "metadata": {"name": "kubernetes", "generation": 1,
             "finalizers": ["networking.k8s.io/service-cidr-finalizer"]},
-        "spec": {"cidrs": [SERVICE_CIDR]},
+        "spec": {"cidrs": service_cidrs(options.dual_stack)},
         "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": now,
             "reason": "", "message": "Kubernetes Service CIDR is ready"}]}}));
     all.push((Gvr::new("networking.k8s.io", "v1", "servicecidrs"), ranges));

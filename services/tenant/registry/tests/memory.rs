@@ -112,6 +112,7 @@ async fn cluster() -> Arc<Registry> {
         client_ca_pem: "ca".to_owned(),
         front_proxy_ca_pem: "front".to_owned(),
         defaults: &[],
+        dual_stack: false,
     });
     group.write(first.expect("the first command")).await.expect("written");
     let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().expect("a time"));

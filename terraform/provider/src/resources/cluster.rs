@@ -53,6 +53,12 @@ impl Resource for Clusters {
                 )
                 .chosen()
                 .replaces(),
+                Attribute::bool("dual_stack", "Whether pods and Services get IPv6 addresses too; off unless it is set.")
+                .chosen()
+                .refuses(
+                    "A cluster keeps the IP families it was made with, and replacing it would lose what is in it. \
+                     Make a new cluster beside it. To lose this one, `terraform taint` it.",
+                ),
                 Attribute::text_map("labels", "In Kubernetes' syntax, at most 64.").checked(checks::labels),
                 Attribute::text("id", "What it is called whatever its name; use this in other resources.")
                     .computed(),
@@ -229,6 +235,7 @@ fn request(planned: &Object) -> Result<CreateCluster, Diagnostic> {
         replicas: planned.whole("replicas").and_then(|count| u8::try_from(count).ok()),
         provider: planned.text("cloud_provider").map(str::to_owned),
         labels: planned.text_map("labels"),
+        dual_stack: planned.bool("dual_stack").unwrap_or_default(),
         ..CreateCluster::named(name_of(planned)?)
     })
 }
@@ -275,6 +282,7 @@ fn state_of(cluster: &Cluster, before: &Object) -> Object {
         .with("kubernetes_version", cluster.kubernetes_version.as_str())
         .with("replicas", u32::from(cluster.replicas))
         .with("cloud_provider", cluster.provider.as_str())
+        .with("dual_stack", cluster.dual_stack)
         .with("labels", labels_of(&cluster.labels, before))
         .with("id", cluster.id.to_string())
         .with("server_name", cluster.server_name.as_str())
@@ -322,6 +330,10 @@ mod tests {
     fn what_is_configured_is_what_is_asked_for() {
         for (config, wanted) in [
             (Object::default().with("name", "web"), r#"{"name":"web","replicas":1}"#),
+            (
+                Object::default().with("name", "web").with("dual_stack", true),
+                r#"{"name":"web","replicas":1,"dual_stack":true}"#,
+            ),
             (config("web"), r#"{"name":"web","replicas":1,"labels":{"team":"red"}}"#),
             (
                 config("web").with("replicas", 3u32).with("kubernetes_version", "v1.36.0"),
@@ -353,6 +365,8 @@ mod tests {
             (config("web").with("cloud_provider", "local"), "{}"),
             (config("web").with("cloud_provider", "aws"), "replaced by cloud_provider"),
             (config("web").with("kubernetes_version", "v1.35.0"), "refused"),
+            (config("web").with("dual_stack", false), "{}"),
+            (config("web").with("dual_stack", true), "refused"),
         ] {
             let planned = plan(&Clusters.schema(), Some(&state), &config);
             let said = if !planned.refused.is_empty() {

@@ -18,7 +18,8 @@ macro_rules! select_clusters {
         sql(concat!(
             "SELECT c.id, c.name, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider, c.hibernated,
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
-                 c.replicas, (SELECT string_agg(r.cell_id, ' ' ORDER BY r.number) FROM cluster_replicas r
+                 c.dual_stack, c.replicas,
+                 (SELECT string_agg(r.cell_id, ' ' ORDER BY r.number) FROM cluster_replicas r
                   WHERE r.cluster_id = c.id) AS cells,
                  (SELECT MAX(running.id) FROM operations running
                   WHERE running.cluster_id = c.id AND running.state = 'running'
@@ -43,6 +44,7 @@ impl Read for Cluster {
             name: row.parsed("name")?,
             state: ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))?,
             kubernetes_version: row.text("kubernetes_version")?,
+            dual_stack: row.flag("dual_stack")?,
             replicas: super::membership::wanted(row)?,
             cells: super::membership::cells(row, "cells")?,
             provider: row.text("provider")?,
@@ -109,8 +111,8 @@ impl Db {
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
-                      provider, replicas)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)")
+                      provider, replicas, dual_stack)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)")
             .bind(cluster.id)
             .bind(organization)
             .bind(&cluster.name)
@@ -120,7 +122,8 @@ impl Db {
             .bind(cluster.created_at)
             .bind(json(&cluster.labels))
             .bind(&cluster.provider)
-            .bind(u32::from(cluster.replicas)),
+            .bind(u32::from(cluster.replicas))
+            .bind(cluster.dual_stack),
         )
         .await?;
         for (number, cell) in (1_i64..).zip(&cluster.cells) {

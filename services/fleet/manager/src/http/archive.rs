@@ -115,8 +115,12 @@ pub(super) async fn fork(
         None => Origin { source: source.id, state: verify(&state, &source, request.point, true).await? },
     };
     let provider = Some(source.provider).filter(|name| !name.is_empty());
-    let cluster =
-        CreateCluster { replicas: request.replicas, provider, ..CreateCluster::named(request.name) };
+    let cluster = CreateCluster {
+        replicas: request.replicas,
+        provider,
+        dual_stack: source.dual_stack,
+        ..CreateCluster::named(request.name)
+    };
     let (status, headers, Json(cluster)) =
         clusters::create_from(state, at, new, cluster, Some(origin)).await?;
     Ok((status, headers, Json(Fork { cluster, point: shown(origin.state) })))

@@ -235,8 +235,8 @@ mod tests {
             ),
             (
                 cluster(r#"{"name":"a","colour":"red","size":3}"#),
-                "/colour: there is no such field; known: one of name, kubernetes_version, replicas, provider, labels | \
-                 /size: there is no such field; known: one of name, kubernetes_version, replicas, provider, labels",
+                "/colour: there is no such field; known: one of name, kubernetes_version, replicas, provider, labels, dual_stack | \
+                 /size: there is no such field; known: one of name, kubernetes_version, replicas, provider, labels, dual_stack",
             ),
             (cluster(r#"{"replicas":1}"#), "/name: it is required"),
             (

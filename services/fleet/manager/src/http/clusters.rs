@@ -137,6 +137,7 @@ async fn insert(
         hibernation: None,
         unavailable: None,
         kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),
+        dual_stack: request.dual_stack,
         replicas,
         cells,
         provider,

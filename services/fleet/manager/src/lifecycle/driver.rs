@@ -145,6 +145,7 @@ async fn assign(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
         name: cluster.name.to_string(),
         organization: cluster.organization.to_string(),
         kubernetes_version: cluster.kubernetes_version.clone(),
+        dual_stack: cluster.dual_stack,
         server_name: cluster.server_name.clone(),
         gateway_addresses: state.config.gateway_addresses.iter().map(ToString::to_string).collect(),
         provider: cluster.provider.clone(),

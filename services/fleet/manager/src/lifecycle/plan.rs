@@ -209,6 +209,7 @@ mod tests {
                 name: "demo".parse().unwrap(),
                 state,
                 kubernetes_version: "v1.36.0".to_owned(),
+                dual_stack: false,
                 replicas: 1,
                 cells: Vec::new(),
                 provider: String::new(),

@@ -4,6 +4,8 @@
 //! pods; `watch` is how all three read. Rules and routes stay when the agent stops, for the pods that run on,
 //! until [`clean`] removes them.
 
+mod admin_policies;
+pub mod dual_stack;
 mod nodes;
 mod policies;
 mod services;
@@ -53,9 +55,10 @@ pub async fn start(
     tasks: &Tasks,
 ) -> Result<Network, AgentError> {
     let underlay = Underlay::new(address, config.network.underlay, config.cluster.pod_cidr).await?;
+    let underlay = underlay.with_ipv6(config.cluster.ipv6);
     let dns = Dns::new(DnsConfig {
         domain: config.cluster.domain.clone(),
-        ranges: vec![config.cluster.service_cidr, config.cluster.pod_cidr],
+        ranges: config.cluster.ranges().into(),
         resolvers: resolvers.servers.iter().map(|server| SocketAddr::new(*server, 53)).collect(),
     });
     let what = "cluster DNS";
@@ -102,9 +105,12 @@ fn proxy(config: &NodeConfig, api_at: SocketAddr, dns_at: SocketAddr) -> Proxy {
         own(dns, 53, Protocol::Udp, dns_at),
         own(dns, 53, Protocol::Tcp, dns_at),
     ];
-    let mut facts = NodeFacts { pod_cidrs: vec![config.cluster.pod_cidr], ..NodeFacts::default() };
+    let mut facts = NodeFacts {
+        pod_cidrs: vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr],
+        ..NodeFacts::default()
+    };
     if config.network.services {
-        facts.service_cidrs = vec![config.cluster.service_cidr];
+        facts.service_cidrs = vec![config.cluster.service_cidr, config.cluster.ipv6.service_cidr];
         facts.healthz_port = Some(HEALTHZ_PORT);
     }
     Proxy::new(SERVICES_TABLE, &config.name, facts, services)

@@ -31,11 +31,21 @@ struct Address {
     local: Option<IpAddr>,
     prefixlen: Option<u8>,
     metric: Option<u32>,
+    scope: Option<String>,
+    temporary: Option<bool>,
+    deprecated: Option<bool>,
 }
 
 impl Link {
     pub fn has(&self, address: IpAddr) -> bool {
         self.addr_info.iter().any(|one| one.local == Some(address))
+    }
+    /// The lowest, so that every start finds the same. Temporary ones (RFC 8981) are gone within days.
+    pub fn lasting_ipv6(&self) -> Option<IpAddr> {
+        let lasts = |one: &&Address| {
+            one.scope.as_deref() == Some("global") && one.temporary.or(one.deprecated).is_none()
+        };
+        self.addr_info.iter().filter(lasts).filter_map(|one| one.local).filter(IpAddr::is_ipv6).min()
     }
     pub fn subnets(&self) -> Vec<Subnet> {
         self.addr_info.iter().filter_map(|one| Subnet::new(one.local?, one.prefixlen?)).collect()
@@ -44,6 +54,23 @@ impl Link {
 
 pub(super) async fn links() -> Result<Vec<Link>, CommandError> {
     show("ip", "-details address show").await
+}
+
+/// Switches IPv6 forwarding on. That alone would make the machine ignore its routers' advertisements, and so lose
+/// its default route.
+pub(super) fn forward_ipv6(uplink: &Link) -> std::io::Result<()> {
+    let setting = |link: &str, name: &str| format!("/proc/sys/net/ipv6/conf/{link}/{name}");
+    let is_on = |path: &str| std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "1");
+    let (forwarding, accept_ra) = (setting("all", "forwarding"), setting(&uplink.ifname, "accept_ra"));
+    // For links made from now on: a pod's gateway has to answer from the pod's first packet.
+    std::fs::write(setting("default", "accept_dad"), "0")?;
+    if is_on(&forwarding) {
+        return Ok(());
+    }
+    if is_on(&accept_ra) {
+        std::fs::write(accept_ra, "2")?;
+    }
+    std::fs::write(forwarding, "1")
 }
 
 /// Sees to it that there is a VXLAN device that sends from `local`, or none.
@@ -128,6 +155,8 @@ pub(super) enum Route {
 #[derive(Debug, Default)]
 pub(super) struct Forwarding {
     pub routes: BTreeMap<Subnet, Route>,
+    /// Of routes that carry less than their link. The kernel tells pods that send more.
+    pub mtus: BTreeMap<Subnet, u32>,
     /// First addresses of pod ranges, to hardware addresses.
     pub neighbours: BTreeMap<IpAddr, String>,
     /// Hardware addresses, to nodes' addresses.
@@ -140,6 +169,7 @@ struct Entry {
     dst: String,
     gateway: Option<IpAddr>,
     dev: String,
+    metrics: Value,
     #[serde(alias = "lladdr")]
     mac: String,
 }
@@ -154,7 +184,11 @@ impl Forwarding {
                 entry.gateway.map_or(Route::Unreachable, Route::Via)
             };
             let to = entry.dst.parse().or_else(|_| entry.dst.parse::<IpAddr>().map(Subnet::from));
-            present.routes.extend(to.map(|to| (to, route)));
+            let Ok(to) = to else { continue };
+            present.routes.insert(to, route);
+            present
+                .mtus
+                .extend(entry.metrics[0]["mtu"].as_u64().and_then(|mtu| Some((to, mtu.try_into().ok()?))));
         }
         if has_vxlan {
             let neighbours =
@@ -185,6 +219,9 @@ impl Forwarding {
                 None => format!("neighbour delete {address} dev {DEVICE}\n"),
             };
         }
+        // One with another MTU is as good as missing.
+        self.routes
+            .retain(|to, _| self.mtus.get(to) == wanted.mtus.get(to) || !wanted.routes.contains_key(to));
         for (to, route) in differences(&self.routes, &wanted.routes) {
             let change = match route {
                 Some(Route::Via(node)) => format!("replace {to} via {node}"),
@@ -192,7 +229,8 @@ impl Forwarding {
                 Some(Route::Unreachable) => format!("replace unreachable {to}"),
                 None => format!("delete {to}"),
             };
-            commands.ip += &format!("route {change} protocol {OURS}\n");
+            let mtu = wanted.mtus.get(to).map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
+            commands.ip += &format!("route {change}{mtu} protocol {OURS}\n");
         }
     }
 }

@@ -3,11 +3,13 @@
 //! [`Underlay::apply`] reads what the kernel has (`kernel`), decides what it should have (`plan`) and makes the
 //! difference. [`Underlay::probe`] finds out whether that works: every node holds the first address of its pod
 //! range, which no pod is given, and pings the others' from there (`probe`). A network that drops packets with
-//! pods' addresses, as clouds do, is thereby noticed and crossed by VXLAN.
+//! pods' addresses, as clouds do, is thereby noticed and crossed by VXLAN. One that drops large packets
+//! is noticed too (`mtu`), and the route says what it carries.
 //!
 //! Not here: encryption, and nodes that cannot reach one another's InternalIP. Those are reported, not relayed.
 
 mod kernel;
+mod mtu;
 mod plan;
 mod probe;
 
@@ -16,6 +18,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
@@ -33,6 +36,9 @@ const TABLE: &str = "roadstead-pods";
 
 /// Nodes pinged in one round, so that a cluster's probes grow with its size and not with the square of it.
 const PROBES_PER_ROUND: usize = 128;
+/// Paths whose MTU is measured in one round, and the rounds for which a measurement holds.
+const MEASURES_PER_ROUND: usize = 32;
+const MEASURE_EVERY_ROUNDS: u64 = 20;
 
 /// What carries packets between nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +61,8 @@ pub struct Peer {
     pub addresses: Vec<IpAddr>,
     /// Only a node that is Ready is expected to answer.
     pub ready: bool,
+    /// When it registered, in seconds of Unix time. Of two that claim one range, the older has it.
+    pub created_s: i64,
 }
 
 /// Nodes by name.
@@ -73,6 +81,14 @@ pub enum UnderlayError {
     Command(#[from] CommandError),
 }
 
+/// The second family of a dual-stack cluster. They matter only to a node that is given an IPv6 pod range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Ipv6Ranges {
+    pub service_cidr: Subnet,
+    pub pod_cidr: Subnet,
+}
+
 /// This node's side of the network between nodes.
 #[derive(Debug)]
 pub struct Underlay {
@@ -80,6 +96,7 @@ pub struct Underlay {
     mode: Mode,
     pod_mtu: u32,
     cluster_cidr: Subnet,
+    ipv6: Option<Ipv6Ranges>,
     reach: BTreeMap<String, Reach>,
     round: u64,
     /// What the table was last made from.
@@ -114,10 +131,16 @@ impl Underlay {
             mode,
             pod_mtu,
             cluster_cidr,
+            ipv6: None,
             reach: BTreeMap::new(),
             round: 0,
             rules: String::new(),
         })
+    }
+
+    /// The same in a cluster that may have these ranges too.
+    pub fn with_ipv6(self, ranges: Ipv6Ranges) -> Underlay {
+        Underlay { ipv6: Some(ranges), ..self }
     }
 
     /// The largest packet of a pod that reaches every node in one piece.
@@ -127,12 +150,10 @@ impl Underlay {
 
     /// Makes the kernel's state that of a node with the pod ranges `own` among `peers`, whatever it was.
     pub async fn apply(&mut self, own: &[Subnet], peers: &Peers) -> Result<(), UnderlayError> {
-        if own.iter().any(|cidr| !cidr.is_ipv4()) {
-            // Only now: a machine that forwards IPv6 stops listening to its routers' advertisements.
-            std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1")
-                .map_err(|_| UnderlayError::NoIpv6)?;
-        }
         let links = kernel::links().await?;
+        if own.iter().any(|cidr| !cidr.is_ipv4()) {
+            kernel::forward_ipv6(uplink(&links, self.address)?).map_err(|_| UnderlayError::NoIpv6)?;
+        }
         let has_vxlan = self.mode != Mode::Routes;
         kernel::keep_device(&links, has_vxlan.then_some(self.address)).await?;
         let present = Forwarding::read(has_vxlan).await?;
@@ -140,7 +161,11 @@ impl Underlay {
         for (name, peer) in peers {
             // What an earlier run found out holds: trying again would cut the pods off meanwhile.
             let route = peer.pod_cidrs.first().and_then(|cidr| present.routes.get(cidr));
-            self.reach.entry(name.clone()).or_insert_with(|| Reach::new(route == Some(&Route::Vxlan)));
+            self.reach.entry(name.clone()).or_insert_with(|| {
+                let mut reach = Reach::new(route == Some(&Route::Vxlan));
+                reach.mtu = peer.pod_cidrs.first().and_then(|cidr| present.mtus.get(cidr)).copied();
+                reach
+            });
         }
         let plan = Plan::of(self, own, &uplink(&links, self.address)?.subnets(), peers);
         if plan.rules != self.rules || !nft::has_chain(TABLE, "postrouting").await {
@@ -152,8 +177,8 @@ impl Underlay {
         Ok(commands.run().await?)
     }
 
-    /// One round of pings, which waits for `patience` at most. True if another way is to be tried to some
-    /// node, which takes an [`Underlay::apply`].
+    /// One round of pings, which waits for three times `patience` at most. True if the way to some node is to
+    /// change, which takes an [`Underlay::apply`].
     pub async fn probe(&mut self, own: &[Subnet], peers: &Peers, patience: Duration) -> io::Result<bool> {
         let Some(own) = own.first() else { return Ok(false) };
         let mut due = Vec::new();
@@ -169,7 +194,7 @@ impl Underlay {
         due.truncate(PROBES_PER_ROUND);
         let silent = probe::silent(own.base(), due.iter().map(|(_, to, _)| *to).collect(), patience).await?;
         self.round += 1;
-        let mut changed = false;
+        let (mut changed, mut unmeasured) = (false, Vec::new());
         for (name, to, reach) in due {
             let before = (reach.by_vxlan, reach.tries_vxlan);
             reach.record(!silent.contains(&to), own.base() < to);
@@ -177,6 +202,24 @@ impl Underlay {
             changed |= self.mode == Mode::Auto && (reach.by_vxlan, reach.tries_vxlan) != before;
             if self.mode == Mode::Auto && reach.by_vxlan != before.0 {
                 info!(node = name, vxlan = reach.by_vxlan, "found a way to a node's pods");
+                reach.measure_at = 0;
+            }
+            if !silent.contains(&to) && reach.measure_at <= self.round {
+                unmeasured.push((name, to, reach));
+            }
+        }
+        unmeasured.sort_by_key(|(_, _, reach)| reach.measure_at);
+        unmeasured.truncate(MEASURES_PER_ROUND);
+        let most = u16::try_from(self.pod_mtu).unwrap_or(u16::MAX);
+        let sizes =
+            join_all(unmeasured.iter().map(|(_, to, _)| mtu::measure(own.base(), *to, most, patience))).await;
+        for ((name, _, reach), size) in unmeasured.into_iter().zip(sizes) {
+            reach.measure_at = self.round + MEASURE_EVERY_ROUNDS;
+            let Ok(Some(size)) = size else { continue };
+            let mtu = (size < most).then_some(size.into());
+            if std::mem::replace(&mut reach.mtu, mtu) != mtu {
+                info!(node = name, mtu = size, "measured the path to a node's pods");
+                changed = true;
             }
         }
         Ok(changed)
@@ -201,6 +244,11 @@ impl Underlay {
         kernel::remove_device(&links).await?;
         nft::remove(TABLE).await
     }
+}
+
+/// A lasting IPv6 address of the interface that has `address`, if there is one.
+pub async fn ipv6_beside(address: IpAddr) -> Result<Option<IpAddr>, UnderlayError> {
+    Ok(uplink(&kernel::links().await?, address)?.lasting_ipv6())
 }
 
 fn uplink(links: &[Link], address: IpAddr) -> Result<&Link, UnderlayError> {

@@ -136,6 +136,9 @@ pub struct Up {
     /// Neither the organisation `demo` nor its cluster
     #[arg(long)]
     pub no_demo: bool,
+    /// Make the demo cluster with IPv6 as well as IPv4
+    #[arg(long, conflicts_with = "no_demo")]
+    pub dual_stack: bool,
     /// Where clients of clusters connect
     #[arg(long, default_value = "127.0.0.1:6443", value_name = "IP:PORT")]
     pub gateway: SocketAddr,

@@ -79,6 +79,9 @@ pub enum Cluster {
         /// One of `roadstead cluster versions`
         #[arg(long, value_name = "VERSION")]
         kubernetes_version: Option<String>,
+        /// Give pods and Services IPv6 addresses as well as IPv4 ones; cannot be changed later
+        #[arg(long)]
+        dual_stack: bool,
         /// The cloud provider of its load balancers and node pools; the fleet's first by default
         #[arg(long, value_name = "NAME")]
         provider: Option<String>,

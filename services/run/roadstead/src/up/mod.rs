@@ -404,7 +404,7 @@ fn demo() -> Result<Slug> {
 async fn demo_to_serve(options: &Up, client: &Client, unserved: &[Unserved]) -> Result<Option<Cluster>> {
     // Where there are three cells, the demo shows what they are for.
     let replicas = (options.cells >= 3).then_some(3);
-    let cluster = demo_cluster(client, replicas).await?;
+    let cluster = demo_cluster(client, replicas, options.dual_stack).await?;
     let damaged = unserved.iter().filter(|one| one.cluster == cluster.id).count();
     if damaged > 0 && damaged >= cluster.cells.len() {
         progress("cluster demo is not served, and gets no nodes; everything else is");
@@ -414,12 +414,17 @@ async fn demo_to_serve(options: &Up, client: &Client, unserved: &[Unserved]) -> 
 }
 
 /// The cluster `demo` of the organisation `demo`, both made when missing.
-async fn demo_cluster(client: &Client, replicas: Option<u8>) -> Result<Cluster> {
+async fn demo_cluster(client: &Client, replicas: Option<u8>, dual_stack: bool) -> Result<Cluster> {
     let name = demo()?;
     let conflict =
         |error: &ClientError| matches!(error, ClientError::Problem(problem) if problem.status == 409);
     // A fleet that is full, or not all back yet, takes no new cluster; it need not, when this one is there.
     match client.cluster(&name, &name).await {
+        Ok(cluster) if dual_stack && !cluster.dual_stack => {
+            return Err(anyhow!(
+                "the cluster demo was made without --dual-stack: delete it, or use another --data"
+            ));
+        }
         Ok(_) => {}
         Err(error) if error.is_not_found() => {
             match client.create_organization(&name).await {
@@ -427,7 +432,7 @@ async fn demo_cluster(client: &Client, replicas: Option<u8>) -> Result<Cluster> 
                 Err(error) if conflict(&error) => {}
                 Err(error) => return Err(error.into()),
             }
-            let request = CreateCluster { replicas, ..CreateCluster::named(name.clone()) };
+            let request = CreateCluster { replicas, dual_stack, ..CreateCluster::named(name.clone()) };
             client.create_cluster(&name, &request).await?;
         }
         Err(error) => return Err(error.into()),

@@ -86,6 +86,7 @@ pub async fn cluster_within(
         client_ca_pem: pki.ca_pem().to_owned(),
         front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
         defaults: policy::default_objects(),
+        dual_stack: false,
     })
     .unwrap();
     group.write(first).await.unwrap();

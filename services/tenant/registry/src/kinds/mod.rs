@@ -32,6 +32,7 @@ pub(crate) mod rbac;
 pub(crate) mod scheduling;
 pub(crate) mod service;
 pub(crate) mod service_allocation;
+mod service_families;
 pub(crate) mod storage;
 pub(crate) mod webhooks;
 

@@ -86,14 +86,15 @@ impl Strategy for Services {
         if new.get("spec.publishNotReadyAddresses") == Some(&Value::Bool(false)) {
             new.remove("spec.publishNotReadyAddresses");
         }
-        cluster_ip_names(new);
     }
     fn prepare_for_create(&self, _moment: &Moment<'_>, new: &mut Document) {
+        cluster_ip_names(new);
         new.set("status", json!({"loadBalancer": {}}));
     }
     fn prepare_for_update(&self, _moment: &Moment<'_>, new: &mut Document, old: &Document) {
         drop_what_the_type_left_behind(new, old);
         keep_what_was_allocated(new, old);
+        cluster_ip_names(new);
         if new.get("status.loadBalancer").is_none() {
             new.set("status.loadBalancer", json!({}));
         }
@@ -150,24 +151,15 @@ fn port_name(port: &Map<String, Value>) -> &str {
 /// PUT without addresses and ports means: those it has.
 fn keep_what_was_allocated(new: &mut Document, old: &Document) {
     if needs_cluster_ip(old) && needs_cluster_ip(new) {
-        let unset = new.get_str("spec.clusterIP").is_none_or(str::is_empty);
-        let changed_alone = !unset
-            && new.get("spec.clusterIP") != old.get("spec.clusterIP")
-            && new.get("spec.clusterIPs") == old.get("spec.clusterIPs");
-        if unset {
-            for name in ["spec.clusterIP", "spec.clusterIPs"] {
-                if let Some(value) = old.get(name) {
-                    new.set(name, value.clone());
-                }
-            }
-        } else if changed_alone {
-            let single = new.get_str("spec.clusterIP").unwrap_or_default().to_owned();
+        let before = old.get_str("spec.clusterIP").unwrap_or_default();
+        text(new.object_mut("spec"), "clusterIP", before);
+        let single = new.get_str("spec.clusterIP").unwrap_or_default().to_owned();
+        let (all, all_before) = (new.get_array("spec.clusterIPs"), old.get_array("spec.clusterIPs"));
+        if single != before && all == all_before {
             new.set("spec.clusterIPs", json!([single]));
-        }
-        for name in ["spec.ipFamilies", "spec.ipFamilyPolicy"] {
-            if let Some(value) = old.get(name) {
-                new.set_default(name, value.clone());
-            }
+        } else if single == before && all.is_empty() {
+            // A client from before dual stack does not release the second address by not knowing of it.
+            new.set("spec.clusterIPs", all_before);
         }
     }
     if needs_node_ports(old) && needs_node_ports(new) {

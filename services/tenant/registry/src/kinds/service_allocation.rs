@@ -5,10 +5,11 @@
 //! loser of a race decides again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use api_kinds::kinds;
 use api_machinery::{Document, Field, Gvr, Status};
+use ipnet::{IpAdd, IpNet};
 use rand::Rng;
 use serde_json::{Value, json};
 use store_mvcc::{Expect, Key, Op};
@@ -16,21 +17,20 @@ use uuid::Uuid;
 
 use super::pod_defaults::items;
 use super::service::{is_headless, kind_of, needs_cluster_ip, needs_health_port, needs_node_ports};
+use super::service_families::{self, CLUSTER_IPS, FAMILIES};
+use crate::bootstrap::is_dual_stack;
 use crate::registry::{key, stored_value};
 use crate::strategy::Moment;
-use crate::validation::at::At;
-use crate::validation::service;
 
 pub(crate) const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 const ALLOCATED: &str = "provided port is already allocated";
-const FAMILIES: &str = "spec.ipFamilies";
 const NODE_PORT_COLLECTION: &str = "_nodeports";
 const IP_ADDRESSES: Gvr = Gvr::new("networking.k8s.io", "v1", "ipaddresses");
 const SERVICE_CIDRS: Gvr = Gvr::new("networking.k8s.io", "v1", "servicecidrs");
 /// Random picks before the range is walked in order.
 const PICKS: usize = 64;
 /// Of a range, at most this many addresses at its start are left to people who choose one themselves.
-const STATIC_BAND: u32 = 256;
+const STATIC_BAND: u128 = 256;
 
 pub(crate) fn allocate(
     moment: &Moment<'_>,
@@ -42,7 +42,7 @@ pub(crate) fn allocate(
     let held_ports = old.map(node_ports_of).unwrap_or_default();
     let (mut wanted_ips, mut wanted_ports) = (BTreeSet::new(), BTreeSet::new());
     if let Some(new) = new {
-        addresses(moment, new, old, &held_ips)?;
+        addresses(moment, new, old)?;
         ports(moment, new, old, &held_ports)?;
         wanted_ips = ips_of(new);
         wanted_ports = node_ports_of(new);
@@ -108,128 +108,49 @@ fn port_key(port: u16) -> Key {
 
 // ---- addresses ----
 
-fn addresses(
-    moment: &Moment<'_>,
-    new: &mut Document,
-    old: Option<&Document>,
-    held: &BTreeSet<IpAddr>,
-) -> Result<(), Status> {
+/// Sees to it that the Service has an address for each of its families.
+fn addresses(moment: &Moment<'_>, new: &mut Document, old: Option<&Document>) -> Result<(), Status> {
     if !needs_cluster_ip(new) {
         return Ok(());
     }
-    let mut errors = Vec::new();
-    service::cluster_ips(&At::top(new, "spec"), old, &mut errors);
-    if !errors.is_empty() {
-        return Err(Status::invalid("", "Service", new.name(), &errors));
+    service_families::settle(new, old, is_dual_stack(moment.space))
+        .map_err(|errors| Status::invalid("", "Service", new.name(), &errors))?;
+    if is_headless(new) || old.is_some_and(is_headless) {
+        return Ok(());
     }
-    families(moment, new, old)?;
     // An address once given stays, or validation says why not.
-    if is_headless(new) || old.is_some_and(needs_cluster_ip) {
-        return Ok(());
-    }
-    let field = Field::new("spec.clusterIPs");
-    let ranges = ranges(moment);
-    match new.get_str("spec.clusterIP").map(str::to_owned).filter(|ip| !ip.is_empty()) {
-        Some(text) => {
-            let wrong = |why: &str| {
-                let error = field.invalid(json!([text]), format!("failed to allocate IP {text}: {why}"));
-                invalid(new, error)
-            };
-            let Ok(ip) = text.parse::<IpAddr>() else {
-                let why = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
-                return Err(invalid(new, field.index(0).invalid(text.as_str(), why)));
-            };
-            if held.contains(&ip) {
-                return Ok(());
-            }
-            if !ranges.iter().any(|range| range.contains(ip)) {
-                let all: Vec<&str> = ranges.iter().map(|range| range.text.as_str()).collect();
-                return Err(wrong(&format!(
-                    "the provided IP is not in the valid range. The range of valid IPs is {}",
-                    all.join(", ")
-                )));
-            }
-            if in_use(moment, ip) {
-                return Err(wrong("provided IP is already allocated"));
-            }
-        }
-        None => {
-            let free = ranges.iter().find_map(|range| range.pick(moment)).ok_or_else(|| {
-                Status::internal("failed to allocate a serviceIP: range is full".to_owned())
+    let kept = old.map_or(0, |old| old.get_array(CLUSTER_IPS).len());
+    let mut all = new.get_array(CLUSTER_IPS).to_vec();
+    for (at, family) in new.get_array(FAMILIES).iter().enumerate().skip(kept) {
+        let mut ranges = ranges(moment);
+        ranges.retain(|range| range.addr().is_ipv6() == (family == "IPv6"));
+        if let Some(text) = all.get(at).and_then(Value::as_str) {
+            check_address(moment, &ranges, text).map_err(|why| {
+                let why = format!("failed to allocate IP {text}: {why}");
+                invalid(new, Field::new(CLUSTER_IPS).invalid(json!(all), why))
             })?;
-            new.set("spec.clusterIP", free.to_string());
+        } else {
+            let free = ranges.iter().find_map(|range| pick(range, |ip| !in_use(moment, ip)));
+            let free =
+                free.ok_or_else(|| Status::internal("failed to allocate a serviceIP: range is full"))?;
+            all.push(free.to_string().into());
         }
     }
-    let single = new.get_str("spec.clusterIP").unwrap_or_default().to_owned();
-    if new.get_array("spec.clusterIPs").is_empty() {
-        new.set("spec.clusterIPs", json!([single]));
-    }
+    new.set("spec.clusterIP", all.first().cloned());
+    new.set(CLUSTER_IPS, all);
     Ok(())
 }
 
-/// This cluster has one family; what asks for two gets one, or an error if it insists.
-fn families(moment: &Moment<'_>, new: &mut Document, old: Option<&Document>) -> Result<(), Status> {
-    let own =
-        if ranges(moment).iter().any(|range| matches!(range.first, IpAddr::V4(_))) { "IPv4" } else { "IPv6" };
-    let free_standing = is_headless(new)
-        && new.get("spec.selector").and_then(Value::as_object).is_none_or(serde_json::Map::is_empty);
-    if free_standing {
-        // Whoever writes the endpoints by hand may give addresses of both families.
-        new.set_default("spec.ipFamilyPolicy", "RequireDualStack");
-        if new.get_array(FAMILIES).is_empty() {
-            new.set(FAMILIES, json!([own]));
-        }
-        let one = new.get_array(FAMILIES).len() == 1;
-        if one && new.get_str("spec.ipFamilyPolicy") != Some("SingleStack") {
-            let first = new.get_array(FAMILIES)[0].clone();
-            let other = if first == "IPv4" { "IPv6" } else { "IPv4" };
-            new.set(FAMILIES, json!([first, other]));
-        }
-        return one_family(new, old);
-    }
-    new.set_default("spec.ipFamilyPolicy", "SingleStack");
-    one_family(new, old)?;
-    match new.get_str("spec.ipFamilyPolicy").unwrap_or_default() {
-        "SingleStack" | "PreferDualStack" => {}
-        "RequireDualStack" => {
-            let field = Field::new("spec.ipFamilyPolicy");
-            let error =
-                field.invalid("RequireDualStack", "this cluster is not configured for dual-stack services");
-            return Err(invalid(new, error));
-        }
-        other => {
-            let supported = ["PreferDualStack", "RequireDualStack", "SingleStack"];
-            return Err(invalid(new, Field::new("spec.ipFamilyPolicy").not_supported(other, &supported)));
+/// Whether an address that somebody chose can be had.
+fn check_address(moment: &Moment<'_>, ranges: &[IpNet], text: &str) -> Result<(), String> {
+    match text.parse().ok().filter(|ip| ranges.iter().any(|range| offers(range, *ip))) {
+        Some(ip) if in_use(moment, ip) => Err("provided IP is already allocated".to_owned()),
+        Some(_) => Ok(()),
+        None => {
+            let all = ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");
+            Err(format!("the provided IP is not in the valid range. The range of valid IPs is {all}"))
         }
     }
-    if new.get_array(FAMILIES).is_empty() {
-        new.set(FAMILIES, json!([own]));
-    }
-    for (at, family) in new.get_array(FAMILIES).iter().enumerate() {
-        let field = Field::new(FAMILIES).index(at);
-        match family.as_str() {
-            Some(family) if family == own => {}
-            Some(family @ ("IPv4" | "IPv6")) => {
-                return Err(invalid(new, field.invalid(family, "not configured on this cluster")));
-            }
-            _ => return Err(invalid(new, field.not_supported(family.clone(), &["IPv4", "IPv6"]))),
-        }
-    }
-    Ok(())
-}
-
-/// `SingleStack` is said of one family; whoever had two and changes nothing but the policy keeps the first.
-fn one_family(new: &mut Document, old: Option<&Document>) -> Result<(), Status> {
-    let several = new.get_array(FAMILIES).len() > 1;
-    if !several || new.get_str("spec.ipFamilyPolicy") != Some("SingleStack") {
-        return Ok(());
-    }
-    if old.is_some_and(|old| old.get(FAMILIES) == new.get(FAMILIES)) {
-        new.set(FAMILIES, vec![new.get_array(FAMILIES)[0].clone()]);
-        return Ok(());
-    }
-    let why = "must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families are specified";
-    Err(invalid(new, Field::new("spec.ipFamilyPolicy").invalid("SingleStack", why)))
 }
 
 fn invalid(service: &Document, error: api_machinery::FieldError) -> Status {
@@ -266,60 +187,33 @@ pub(crate) fn ip_address(ip: IpAddr, namespace: &str, name: &str, now: jiff::Tim
     Document::from_value(value).unwrap_or_default()
 }
 
-struct Range {
-    first: IpAddr,
-    bits: u8,
-    text: String,
-}
-
 /// Of every ServiceCIDR that isn't being deleted.
-fn ranges(moment: &Moment<'_>) -> Vec<Range> {
+fn ranges(moment: &Moment<'_>) -> Vec<IpNet> {
     let mut ranges = Vec::new();
     for object in moment.lookup.list(&SERVICE_CIDRS, None) {
-        if object.header.deleting_since.is_some() {
-            continue;
-        }
-        let cidrs = object.field("spec.cidrs");
-        for cidr in cidrs.iter().filter_map(Value::as_array).flatten().filter_map(Value::as_str) {
-            if let Some((address, bits)) = cidr.split_once('/')
-                && let (Ok(first), Ok(bits)) = (address.parse(), bits.parse())
-            {
-                ranges.push(Range { first, bits, text: cidr.to_owned() });
-            }
-        }
+        let cidrs = object.field("spec.cidrs").filter(|_| object.header.deleting_since.is_none());
+        let cidrs = cidrs.iter().filter_map(Value::as_array).flatten();
+        ranges.extend(cidrs.filter_map(|cidr| cidr.as_str()?.parse::<IpNet>().ok()));
     }
     ranges
 }
 
-impl Range {
-    fn v4(&self) -> Option<(u32, u32)> {
-        let IpAddr::V4(first) = self.first else { return None };
-        let size = 32u8.checked_sub(self.bits).and_then(|free| 1u32.checked_shl(free.into()))?;
-        Some((u32::from(first), size))
-    }
-    fn contains(&self, ip: IpAddr) -> bool {
-        let (Some((first, size)), IpAddr::V4(ip)) = (self.v4(), ip) else { return false };
-        let offset = u32::from(ip).wrapping_sub(first);
-        // Neither the network's nor the broadcast address.
-        offset > 0 && offset < size - 1
-    }
-    /// A free address: somewhere in the upper part, else in order from there, else from the static band.
-    fn pick(&self, moment: &Moment<'_>) -> Option<IpAddr> {
-        let (first, size) = self.v4()?;
-        let band = (size / 16).clamp(16, STATIC_BAND).min(size / 2);
-        let last = size.checked_sub(1).filter(|last| *last > 1)?;
-        let at = |offset: u32| IpAddr::V4(Ipv4Addr::from(first + offset));
-        let mut rng = rand::rng();
-        if band < last {
-            for _ in 0..PICKS {
-                let ip = at(rng.random_range(band..last));
-                if !in_use(moment, ip) {
-                    return Some(ip);
-                }
-            }
-        }
-        (band.max(1)..last).chain(1..band.max(1)).map(at).find(|ip| !in_use(moment, *ip))
-    }
+/// Neither the network's address nor, in IPv4, that for broadcasts is given out.
+fn offers(range: &IpNet, ip: IpAddr) -> bool {
+    range.contains(&ip) && ip != range.network() && (ip.is_ipv6() || ip != range.broadcast())
+}
+
+/// A free address: somewhere in the upper part, else in order from there, else from the static band (KEP-3070).
+/// However large the range, the walk is no longer than the number of addresses in use.
+fn pick(range: &IpNet, is_free: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+    let size = 1_u128 << (range.max_prefix_len() - range.prefix_len()).min(64);
+    let band = (size / 16).clamp(16, STATIC_BAND).min(size / 2);
+    let at = |offset: u128| match range.network() {
+        IpAddr::V4(first) => IpAddr::V4(first.saturating_add(offset as u32)),
+        IpAddr::V6(first) => IpAddr::V6(first.saturating_add(offset)),
+    };
+    let drawn = (0..PICKS).map(|_| rand::random_range(band..size));
+    drawn.chain(band..size).chain(0..band).map(at).find(|ip| offers(range, *ip) && is_free(*ip))
 }
 
 // ---- node ports ----
@@ -403,4 +297,29 @@ fn free_port(chosen: &BTreeSet<u16>, taken: &dyn Fn(u16) -> bool) -> Result<u16,
         .find(|port| fine(port))
         .or_else(|| NODE_PORTS.into_iter().find(|port| fine(port)))
         .ok_or_else(|| Status::internal("failed to allocate a nodePort: range is full"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_gives_all_its_usable_addresses_and_no_others() {
+        for (range, usable) in [
+            ("10.0.0.0/26", 62),
+            ("10.0.0.0/31", 0),
+            ("10.0.0.0/32", 0),
+            ("fd00::/122", 63),
+            ("fd00::/127", 1),
+            ("fd00::/128", 0),
+            ("0.0.0.0/0", 100),
+            ("::/0", 100),
+        ] {
+            let mut taken = BTreeSet::new();
+            for _ in 0..100 {
+                taken.extend(pick(&range.parse().unwrap(), |ip| !taken.contains(&ip)));
+            }
+            assert_eq!(taken.len(), usable, "{range}");
+        }
+    }
 }

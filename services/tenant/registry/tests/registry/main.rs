@@ -3,6 +3,7 @@
 mod admission;
 mod crud;
 mod custom;
+mod dual_stack;
 mod extension;
 mod pods;
 mod reads;

@@ -178,6 +178,7 @@ async fn a_cluster_begins_with_one_small_command() {
         client_ca_pem: "ca".to_owned(),
         front_proxy_ca_pem: "front".to_owned(),
         defaults: &[],
+        dual_stack: false,
     };
     let (first, second) = (command(&options()).unwrap(), command(&options()).unwrap());
     let shared = |command: &store_mvcc::Command| {

@@ -33,6 +33,14 @@ pub async fn cluster_with(admission: Arc<dyn Admission>) -> Cluster {
 }
 
 pub async fn cluster_of(admission: Arc<dyn Admission>, limits: Limits) -> Cluster {
+    bootstrapped(admission, limits, false).await
+}
+
+pub async fn dual_stack_cluster() -> Cluster {
+    bootstrapped(Arc::new(Chain::default()), Limits::default(), true).await
+}
+
+async fn bootstrapped(admission: Arc<dyn Admission>, limits: Limits, dual_stack: bool) -> Cluster {
     let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().unwrap());
     let group = Group::in_memory(limits);
     let first = bootstrap::command(&bootstrap::Options {
@@ -41,6 +49,7 @@ pub async fn cluster_of(admission: Arc<dyn Admission>, limits: Limits) -> Cluste
         client_ca_pem: "ca".to_owned(),
         front_proxy_ca_pem: "front".to_owned(),
         defaults: &[],
+        dual_stack,
     })
     .unwrap();
     group.write(first).await.unwrap();

@@ -1,11 +1,12 @@
-//! Gives each node its block of pod addresses (node IPAM).
+//! Gives each node its block of pod addresses (node IPAM); in a dual-stack cluster one of each family, or none.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::Ipv4Addr;
-use std::ops::Range;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use api_machinery::Object;
 use api_reconcile::{Action, EventText, PatchKind, Plan};
+use ipnet::IpNet;
 use serde_json::json;
 
 use crate::catalog::{ResourceId, res};
@@ -13,34 +14,43 @@ use crate::controller::{Change, ChangeKind, Controller, Key, Now};
 use crate::convert;
 use crate::world::World;
 
+/// Every cluster's pod ranges, which nodes know too, and the prefix of a node's block: 256 blocks in each family.
+const IPV4: (IpNet, u8) = (IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16), 24);
+const IPV6: (IpNet, u8) =
+    (IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd52, 0x10, 0x244, 0, 0, 0, 0, 0)), 56), 64);
+
 pub struct PodRanges {
-    all: Range<u64>,
-    block_bits: u8,
+    cidrs: Vec<(IpNet, u8)>,
     /// What each node has or was offered: a write that seemed to fail may have been applied.
-    taken: HashMap<Arc<str>, Range<u64>>,
+    taken: HashMap<Arc<str>, Vec<IpNet>>,
     /// Nodes for which nothing was left.
     waiting: BTreeSet<Key>,
 }
 
 impl PodRanges {
-    /// Blocks of `/block_bits` out of `cidr`. A block that doesn't fit into it leaves none to give.
-    pub fn new(cidr: (Ipv4Addr, u8), block_bits: u8) -> PodRanges {
-        let (taken, waiting) = Default::default();
-        PodRanges { all: addresses(cidr.0, cidr.1), block_bits: block_bits.min(30), taken, waiting }
+    /// With the ranges that every cluster has.
+    pub fn of_cluster(dual_stack: bool) -> PodRanges {
+        PodRanges::new(if dual_stack { vec![IPV4, IPV6] } else { vec![IPV4] })
     }
 
-    /// Nodes may come with ranges of their own, of any size.
-    fn free(&self) -> Option<Range<u64>> {
-        let size = 1 << (32 - self.block_bits);
-        let mut taken: Vec<&Range<u64>> = self.taken.values().collect();
-        taken.sort_unstable_by_key(|range| range.start);
-        let mut start = self.all.start;
-        for range in taken {
-            if range.start < start + size {
-                start = start.max(range.end.next_multiple_of(size));
-            }
-        }
-        (start + size <= self.all.end).then_some(start..start + size)
+    /// For each family, its range and the prefix length of a node's block. A block that doesn't fit into its range
+    /// leaves none to give.
+    fn new(cidrs: Vec<(IpNet, u8)>) -> PodRanges {
+        PodRanges { cidrs, taken: HashMap::new(), waiting: BTreeSet::new() }
+    }
+
+    /// The first free block of each range. Nodes may come with ranges of their own, of any size.
+    fn free(&self) -> Option<Vec<IpNet>> {
+        let mut taken: Vec<&IpNet> = self.taken.values().flatten().collect();
+        taken.sort_unstable_by_key(|range| range.network());
+        let first_free = |(cidr, bits): &(IpNet, u8)| {
+            let mut taken = taken.iter().peekable();
+            cidr.subnets(*bits).ok()?.find(|block| {
+                while taken.next_if(|range| range.broadcast() < block.network()).is_some() {}
+                taken.peek().is_none_or(|range| range.network() > block.broadcast())
+            })
+        };
+        self.cidrs.iter().map(first_free).collect()
     }
 }
 
@@ -62,9 +72,8 @@ impl Controller for PodRanges {
             if self.taken.remove(&key.name).is_some() {
                 std::mem::take(&mut self.waiting).into_iter().for_each(wake);
             }
-        } else if let Some(range) = change.object.field("spec.podCIDR").and_then(|text| parse(text.as_str()?))
-        {
-            self.taken.insert(key.name, range);
+        } else if let Some(ranges) = ranges_of(change.object) {
+            self.taken.insert(key.name, ranges);
         } else if !self.waiting.contains(&key) {
             wake(key);
         }
@@ -76,7 +85,7 @@ impl Controller for PodRanges {
             return Plan::nothing();
         }
         let resource = world.catalog().get(res::NODES);
-        let Some(range) = self.taken.get(&key.name).cloned().or_else(|| self.free()) else {
+        let Some(ranges) = self.taken.get(&key.name).cloned().or_else(|| self.free()) else {
             self.waiting.insert(key.clone());
             let text = EventText::normal(
                 "CIDRNotAvailable",
@@ -84,8 +93,8 @@ impl Controller for PodRanges {
             );
             return Plan::of(vec![Action::Event(convert::regarding(&resource.gvk, node), text)]);
         };
-        let block = format!("{}/{}", Ipv4Addr::from(range.start as u32), self.block_bits);
-        self.taken.insert(key.name.clone(), range);
+        let blocks: Vec<String> = ranges.iter().map(IpNet::to_string).collect();
+        self.taken.insert(key.name.clone(), ranges);
         Plan::of(vec![Action::Patch {
             of: resource.gvr.clone(),
             subresource: None,
@@ -93,20 +102,16 @@ impl Controller for PodRanges {
             name: key.name.to_string(),
             kind: PatchKind::Merge,
             patch: json!({"metadata": {"uid": node.header.uid.to_string()},
-                "spec": {"podCIDR": block, "podCIDRs": [block]}}),
+                "spec": {"podCIDR": blocks.first(), "podCIDRs": blocks}}),
         }])
     }
 }
 
-fn parse(cidr: &str) -> Option<Range<u64>> {
-    let (address, bits) = cidr.split_once('/')?;
-    Some(addresses(address.parse().ok()?, bits.parse().ok()?))
-}
-
-fn addresses(address: Ipv4Addr, bits: u8) -> Range<u64> {
-    let size = 1 << (32 - bits.min(32));
-    let start = u64::from(u32::from(address)) / size * size;
-    start..start + size
+/// `None` for a node that has none yet.
+fn ranges_of(node: &Object) -> Option<Vec<IpNet>> {
+    let all = node.field("spec.podCIDRs").unwrap_or_else(|| json!([node.field("spec.podCIDR")]));
+    let ranges: Vec<IpNet> = all.as_array()?.iter().filter_map(|one| one.as_str()?.parse().ok()).collect();
+    (!ranges.is_empty()).then_some(ranges)
 }
 
 #[cfg(test)]
