@@ -62,6 +62,7 @@ function journey({ browser, watched, folder, kubectl }) {
       // The browser's own check of the pattern keeps it from being sent.
       assert.equal(await other.page.getByLabel("Name").evaluate((field) => field.validity.patternMismatch), true);
       await other.page.getByLabel("Name").fill("blue");
+      await other.page.getByLabel("IP families").selectOption("IPv4 and IPv6");
       await button(other.page, "Create").click();
       await row(page, "Clusters", "blue").waitFor();
       await row(page, "Clusters", "blue").getByText("ready").waitFor();
@@ -117,6 +118,37 @@ function journey({ browser, watched, folder, kubectl }) {
       await page.getByRole("alertdialog").getByRole("button", { name: "Delete" }).click();
       await dialogIsGone(page);
       await listed.waitFor({ state: "detached" });
+    }],
+    ["a deletion is undone, the cluster restored and forked", async () => {
+      const make = (name) =>
+        kubectl(kubeconfig, "create", "configmap", name, "-o", "jsonpath={.metadata.resourceVersion}");
+      const has = (name) => kubectl(kubeconfig, "get", "configmaps", "-o", "name").includes(name);
+      const submit = async (name) => {
+        await button(page, name).click();
+        await page.locator(".dialog").waitFor({ state: "detached" });
+      };
+      const revision = make("early");
+      make("later");
+      kubectl(kubeconfig, "delete", "configmap", "later");
+      await link(page, "History").click();
+      await row(page, "Restore points", "revision").first().waitFor();
+      await button(page, "Undelete").click();
+      await page.getByLabel("Resource").fill("configmap");
+      await page.getByLabel("Name", { exact: true }).fill("later");
+      await submit("Bring back");
+      assert(has("later"));
+      await button(page, "Restore cluster").click();
+      await page.getByLabel("Revision or time").fill(revision);
+      await page.getByLabel("Type azure").fill("azure");
+      await submit("Restore");
+      await page.getByText(`Restored from revision ${revision}:`).waitFor();
+      assert(has("early") && !has("later"));
+      await picture("history", { fullPage: true });
+      await button(page, "Fork cluster").click();
+      await page.getByLabel("Name").fill("teal");
+      await submit("Fork");
+      await page.getByRole("heading", { name: "teal", exact: true }).waitFor();
+      await page.getByText("IPv4 and IPv6").waitFor();
     }],
     ["nodes are shown", async () => {
       await page.goto(`${url}/o/demo/clusters/demo/nodes`);

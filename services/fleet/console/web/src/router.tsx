@@ -159,13 +159,19 @@ const events = createRoute({
   component: lazyRouteComponent(clusterPages, "Events"),
 });
 
+const clusterHistory = createRoute({
+  getParentRoute: () => cluster,
+  path: "/history",
+  component: lazyRouteComponent(clusterPages, "History"),
+});
+
 const pod = createRoute({
   getParentRoute: () => cluster,
   path: "/pods/$namespace/$pod",
   component: lazyRouteComponent(clusterPages, "PodPage"),
 });
 
-const clusterTree = cluster.addChildren([overview, nodes, workloads, events, pod]);
+const clusterTree = cluster.addChildren([overview, nodes, workloads, events, clusterHistory, pod]);
 const organizationTree = organization.addChildren([
   organizationIndex,
   clusters,

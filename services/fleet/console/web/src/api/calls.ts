@@ -6,6 +6,7 @@ import type {
   CellInfo,
   Cluster,
   CreatedToken,
+  Fork,
   Identity,
   JoinToken,
   JoinTokenInfo,
@@ -17,6 +18,8 @@ import type {
   Organization,
   Page,
   Receipt,
+  Restored,
+  RestorePoints,
   Role,
   Session,
   Version,
@@ -110,7 +113,7 @@ export const deleteToken = (id: string) => request<void>(`/tokens/${seg(id)}`, {
 export const eventsUrl = (o: string) => `/api/v1${org(o)}/events`;
 export const proxyUrl = (o: string, c: string) => `/api/v1${cluster(o, c)}/proxy`;
 
-export type NewCluster = { name: string; kubernetes_version?: string; replicas?: number };
+export type NewCluster = { name: string; kubernetes_version?: string; replicas?: number; dual_stack?: boolean };
 export const createCluster = (o: string, body: NewCluster) =>
   request<Cluster>(`${org(o)}/clusters`, { method: "POST", body });
 export const changeCluster = (
@@ -128,6 +131,14 @@ export const joinTokens = (o: string, c: string) => all<JoinTokenInfo>(`${cluste
 export const deleteJoinToken = (o: string, c: string, id: string) =>
   request<void>(`${cluster(o, c)}/join-tokens/${seg(id)}`, { method: "DELETE" });
 export const receipts = (o: string) => all<Receipt>(`${org(o)}/receipts`);
+
+export const restorePoints = (o: string, c: string) => request<RestorePoints>(`${cluster(o, c)}/restore-points`);
+export const restore = (o: string, c: string, body: { point: string; with_rbac: boolean }) =>
+  request<Restored>(`${cluster(o, c)}/restore`, { method: "POST", body });
+export const undelete = (o: string, c: string, body: { resource: string; namespace?: string; name: string }) =>
+  request<Restored>(`${cluster(o, c)}/undelete`, { method: "POST", body });
+export const fork = (o: string, body: { source: string; name: string; point: string }) =>
+  request<Fork>(`${org(o)}/forks`, { method: "POST", body });
 
 export type NewNodePool = {
   name: string;

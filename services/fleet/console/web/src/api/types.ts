@@ -60,6 +60,7 @@ export type Cluster = {
   name: string;
   state: string;
   kubernetes_version: string;
+  dual_stack?: boolean;
   replicas: number;
   cells?: string[];
   provider?: string;
@@ -70,6 +71,25 @@ export type Cluster = {
   created_at: string;
   operation?: string | null;
 };
+
+export type RestorePoint = { revision: number; time: string };
+
+export type RestorePoints = {
+  windows: { first: RestorePoint; last: RestorePoint }[];
+  failing: boolean;
+  restoring: boolean;
+  incomplete?: boolean;
+};
+
+export type Restored = {
+  point: RestorePoint;
+  previous_revision: number;
+  written: number;
+  deleted: number;
+  rbac_withheld: number;
+};
+
+export type Fork = { cluster: Cluster; point: RestorePoint };
 
 export type Taint = { key: string; value?: string; effect: string };
 

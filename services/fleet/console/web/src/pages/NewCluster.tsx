@@ -17,6 +17,11 @@ const replicas = [
   { value: "5", text: "5: survives the loss of two" },
 ];
 
+const families = [
+  { value: "", text: "IPv4" },
+  { value: "yes", text: "IPv4 and IPv6" },
+];
+
 export function NewCluster() {
   const { org } = useParams({ from: "/app/o/$org/clusters/new" });
   return useRights(org).developer ? <Create org={org} /> : <NotAllowed what="Making clusters" whose="a developer's" />;
@@ -31,6 +36,7 @@ function Create({ org }: { org: string }) {
       name: String(data.get("name")).trim(),
       ...(version && { kubernetes_version: version }),
       replicas: Number(data.get("replicas")),
+      dual_stack: data.get("dual_stack") === "yes",
     });
     liveOf(org).put({ type: "cluster", value: cluster });
     await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: cluster.name } });
@@ -83,6 +89,12 @@ function Create({ org }: { org: string }) {
           defaultValue="1"
           options={replicas}
           hint="Three need a fleet of at least three cells."
+        />
+        <SelectField
+          label="IP families"
+          name="dual_stack"
+          options={families}
+          hint="Of pods and Services. They cannot be changed later."
         />
       </Form>
     </main>

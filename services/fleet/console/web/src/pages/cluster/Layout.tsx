@@ -81,6 +81,9 @@ export function ClusterLayout() {
         <Link to="/o/$org/clusters/$cluster/events" params={params}>
           Events
         </Link>
+        <Link to="/o/$org/clusters/$cluster/history" params={params}>
+          History
+        </Link>
       </nav>
       <ClusterContext value={context}>
         <KubeContext value={kube}>

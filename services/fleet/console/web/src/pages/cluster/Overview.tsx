@@ -28,6 +28,7 @@ export function Overview() {
           rows={[
             ["Kubernetes", cluster.kubernetes_version],
             ["Replicas", String(cluster.replicas)],
+            ["IP families", cluster.dual_stack ? "IPv4 and IPv6" : "IPv4"],
             ["Temperature", [cluster.temperature, cluster.hibernation?.reason].filter(Boolean).join(": ")],
             ["Nodes", <NodeCount key="nodes" />],
             ["Pods", <PodCount key="pods" />],

@@ -1,5 +1,6 @@
 /** The pages of one cluster, loaded together when the first of them is visited. */
 export { Events } from "./Events";
+export { History } from "./History";
 export { ClusterLayout } from "./Layout";
 export { Nodes } from "./Nodes";
 export { Overview } from "./Overview";
