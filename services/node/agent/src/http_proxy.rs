@@ -3,6 +3,7 @@
 //!
 //! Not here: image pulls, for which containerd reads `HTTPS_PROXY` from the agent's environment.
 
+use std::error::Error;
 use std::str::FromStr;
 use std::{fmt, io};
 
@@ -38,7 +39,12 @@ impl HttpProxy {
         }
         match tunnel.oneshot(server.clone()).await {
             Ok(stream) => Ok(stream.into_inner()),
-            Err(error) => Err(io::Error::other(format!("proxy {}: {error}", self.address))),
+            Err(error) => {
+                // Only the last cause tells a name that does not resolve from a port that is closed.
+                let causes = std::iter::successors(error.source(), |&cause| cause.source());
+                let why = causes.last().map_or_else(|| error.to_string(), ToString::to_string);
+                Err(io::Error::other(format!("proxy {}: {why}", self.address)))
+            }
         }
     }
 }
@@ -79,6 +85,13 @@ impl fmt::Debug for HttpProxy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_proxy_that_is_not_there_is_named_with_the_reason() {
+        let proxy: HttpProxy = "http://ann:secret@127.0.0.1:1".parse().unwrap();
+        let said = proxy.connect(&Uri::from_static("https://any")).await.unwrap_err().to_string();
+        assert!(said.starts_with("proxy http://127.0.0.1:1/: Connection refused"), "{said}");
+    }
 
     #[test]
     fn a_proxy_is_printed_without_its_password() {

@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use node_network::shares::Shares;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 
 use crate::cache::{Cache, Question};
 use crate::server::EDNS_UDP_BYTES;
@@ -35,7 +35,7 @@ pub(crate) struct Forwarder {
     pub settings: Settings,
     /// The machine's.
     pub resolvers: Vec<SocketAddr>,
-    slots: Semaphore,
+    slots: Shares,
     cache: Mutex<Cache>,
     silent: Mutex<HashMap<SocketAddr, Instant>>,
 }
@@ -45,18 +45,18 @@ impl Forwarder {
         Forwarder {
             settings,
             resolvers,
-            slots: Semaphore::new(IN_FLIGHT),
+            slots: Shares::new(IN_FLIGHT),
             cache: Mutex::default(),
             silent: Mutex::default(),
         }
     }
 
-    /// `None` if nobody answers.
-    pub async fn ask(&self, question: Question) -> Option<Message> {
+    /// `None` if nobody answers, or `client` has its share of questions on their way.
+    pub async fn ask(&self, client: IpAddr, question: Question) -> Option<Message> {
         if let Some(answer) = self.cache.lock().get(&question, Instant::now()) {
             return Some(answer);
         }
-        let _slot = self.slots.try_acquire().ok()?;
+        let _slot = self.slots.take(client)?;
         let query = query(&question).to_vec().ok()?;
         let mut resolvers = self.settings.resolvers_of(&question.name).unwrap_or(&self.resolvers).to_vec();
         resolvers.sort_by_cached_key(|resolver| {
@@ -134,8 +134,9 @@ fn belongs(answer: &[u8], question: &[u8]) -> bool {
     answer.len() >= HEADER_BYTES
         && answer[..2] == question[..2]
         && answer[2] & 0x80 != 0
-        // A refusal may come without the question.
-        && (answer[4..6] == [0, 0]
+        // A refusal may come without the question. What would be kept (no error, no such name) may not: one forged
+        // packet would fit whatever is being asked.
+        && ((answer[4..8] == [0; 4] && !matches!(answer[3] & 0x0f, 0 | 3))
             || end.is_some_and(|end| {
                 answer.len() >= end && answer[HEADER_BYTES..end].eq_ignore_ascii_case(&question[HEADER_BYTES..end])
             }))

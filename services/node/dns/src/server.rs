@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,11 +12,11 @@ use hickory_proto::rr::{DNSClass, Record, RecordType};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::Subnet;
+use node_network::shares::Shares;
 use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
@@ -65,7 +65,7 @@ struct Shared {
     services_complete: AtomicBool,
     slices_complete: AtomicBool,
     forwarder: RwLock<Arc<Forwarder>>,
-    questions: Arc<Semaphore>,
+    questions: Shares,
 }
 
 impl Dns {
@@ -76,7 +76,7 @@ impl Dns {
                 services_complete: AtomicBool::new(false),
                 slices_complete: AtomicBool::new(false),
                 forwarder: RwLock::new(Arc::new(Forwarder::new(config.resolvers, Settings::default()))),
-                questions: Arc::new(Semaphore::new(QUESTIONS)),
+                questions: Shares::new(QUESTIONS),
             }),
         }
     }
@@ -127,7 +127,7 @@ impl Dns {
     }
 
     /// The answer to a message, as bytes; `None` for what deserves none.
-    async fn respond(&self, bytes: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
+    async fn respond(&self, client: IpAddr, bytes: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
         let request = match Message::from_vec(bytes) {
             Ok(request) => request,
             Err(error) => {
@@ -165,12 +165,12 @@ impl Dns {
             checking_disabled: request.metadata.checking_disabled,
         };
         let mut response = failure(&request, ResponseCode::NoError);
-        response.metadata.response_code = self.resolve(question, &mut response).await;
+        response.metadata.response_code = self.resolve(client, question, &mut response).await;
         encode(&request, response, over_tcp)
     }
 
     /// Fills `response` and returns its code. Aliases are followed, since stub resolvers do not ask again.
-    async fn resolve(&self, mut question: Question, response: &mut Message) -> ResponseCode {
+    async fn resolve(&self, client: IpAddr, mut question: Question, response: &mut Message) -> ResponseCode {
         let forwarder = self.shared.forwarder.read().clone();
         let settings = &forwarder.settings;
         let timed = |mut record: Record| {
@@ -188,7 +188,7 @@ impl Dns {
             response.metadata.authoritative |= answer != Answer::NotOurs;
             match answer {
                 Answer::NotOurs => {
-                    let Some(answer) = forwarder.ask(question).await else {
+                    let Some(answer) = forwarder.ask(client, question).await else {
                         return unless_alias(ResponseCode::ServFail);
                     };
                     response.metadata.truncation = answer.metadata.truncation;
@@ -269,10 +269,10 @@ async fn serve_udp(dns: &Dns, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
                 continue;
             }
         };
-        let Ok(slot) = dns.shared.questions.clone().try_acquire_owned() else { continue };
+        let Some(slot) = dns.shared.questions.take(from.ip()) else { continue };
         let (dns, socket, question) = (dns.clone(), socket.clone(), buffer[..len].to_vec());
         tasks.spawn(async move {
-            if let Some(answer) = dns.respond(&question, false).await
+            if let Some(answer) = dns.respond(from.ip(), &question, false).await
                 && let Err(error) = socket.send_to(&answer, from).await
             {
                 debug!(%error, %from, "answer was not sent");
@@ -283,22 +283,22 @@ async fn serve_udp(dns: &Dns, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
 }
 
 async fn serve_tcp(dns: &Dns, listener: &TcpListener, tasks: &TaskTracker, stop: &CancellationToken) {
-    let connections = Arc::new(Semaphore::new(CONNECTIONS));
+    let connections = Shares::new(CONNECTIONS);
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "accepting a DNS connection failed");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        let Ok(slot) = connections.clone().try_acquire_owned() else { continue };
+        let Some(slot) = connections.take(from.ip()) else { continue };
         let (dns, stop) = (dns.clone(), stop.clone());
         tasks.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                _ = serve_connection(&dns, stream) => {}
+                _ = serve_connection(&dns, from.ip(), stream) => {}
             }
             drop(slot);
         });
@@ -306,7 +306,7 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, tasks: &TaskTracker, stop:
 }
 
 /// One question after the other until the client leaves or falls silent.
-async fn serve_connection(dns: &Dns, mut stream: TcpStream) -> io::Result<()> {
+async fn serve_connection(dns: &Dns, client: IpAddr, mut stream: TcpStream) -> io::Result<()> {
     loop {
         let read = async {
             let len = stream.read_u16().await?;
@@ -314,7 +314,7 @@ async fn serve_connection(dns: &Dns, mut stream: TcpStream) -> io::Result<()> {
             stream.read_exact(&mut question).await.map(|_| question)
         };
         let question = tokio::time::timeout(IDLE, read).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        let Some(answer) = dns.respond(&question, true).await else { return Ok(()) };
+        let Some(answer) = dns.respond(client, &question, true).await else { return Ok(()) };
         let len = u16::try_from(answer.len()).map_err(|_| io::ErrorKind::InvalidData)?;
         let framed = [&len.to_be_bytes()[..], &answer].concat();
         tokio::time::timeout(IDLE, stream.write_all(&framed)).await??;

@@ -385,3 +385,42 @@ fn wrong_settings_are_named() {
         assert_eq!(settings(json!({key: text})), Err(format!("{key}: {why}")));
     }
 }
+
+#[tokio::test]
+async fn a_greedy_client_leaves_room_for_the_others() {
+    let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (dns, server) = start(vec![the_world().await]).await;
+    fill(&dns);
+    let stubs = json!({"slow.test": [dead.local_addr().unwrap()]}).to_string();
+    dns.configure(
+        Settings::parse(&[("stubDomains".to_owned(), stubs)].into(), [10, 96, 0, 10].into()).unwrap(),
+    );
+    let greedy = UdpSocket::bind("127.0.0.2:0").await.unwrap();
+    let mut connections = Vec::new();
+    for at in 0..300 {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+        connections.push(socket.connect(server).await.unwrap());
+        let question = query(&format!("n{at}.slow.test."), RecordType::A);
+        greedy.send_to(&question.to_vec().unwrap(), server).await.unwrap();
+    }
+    assert_eq!(
+        say(&over_tcp(server, &query("www.example.org.", RecordType::A)).await),
+        "NOERROR | 192.0.2.80"
+    );
+}
+
+#[tokio::test]
+async fn only_a_refusal_is_believed_without_its_question() {
+    let resolver = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (_dns, server) = start(vec![resolver.local_addr().unwrap()]).await;
+    tokio::spawn(async move {
+        let mut id = [0; 2];
+        let (_, from) = resolver.recv_from(&mut id).await.unwrap();
+        for code in [ResponseCode::NoError, ResponseCode::NXDomain, ResponseCode::Refused] {
+            let answer = Message::error_msg(u16::from_be_bytes(id), OpCode::Query, code);
+            resolver.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+        }
+    });
+    assert_eq!(say(&over_udp(server, &query("bank.example.", RecordType::A)).await), "REFUSED");
+}

@@ -20,6 +20,7 @@ mod net;
 pub mod nft;
 pub mod node;
 pub mod requirements;
+pub mod shares;
 pub mod underlay;
 
 pub use command::{CommandError, run, search_path};

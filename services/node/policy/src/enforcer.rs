@@ -57,10 +57,9 @@ impl Enforcer {
         let _ = self.applied.subscribe().wait_for(|applied| *applied >= wanted).await;
     }
 
-    /// Waits until the cluster has some policy, or none. Without, nobody needs to watch pods and namespaces.
-    pub async fn until_policies(&self, exist: bool) {
-        let _ =
-            self.told.subscribe().wait_for(|_| self.cluster.lock().policies.items.is_empty() != exist).await;
+    /// Waits until something is so of the cluster. `is_so` must change nothing.
+    pub async fn until(&self, is_so: impl Fn(&mut Cluster) -> bool) {
+        let _ = self.told.subscribe().wait_for(|_| is_so(&mut self.cluster.lock())).await;
     }
 
     /// Keeps the table for ever. That of an earlier run stays in force until everything is known, and this one

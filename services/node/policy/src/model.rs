@@ -9,6 +9,8 @@ use k8s_openapi::api::networking::v1::NetworkPolicySpec;
 use node_network::Subnet;
 use serde::Deserialize;
 
+use crate::admin::{Machine, Tier};
+
 /// On EndpointSlices of kube-system that the control plane writes for policies: an [`Identity`] as JSON.
 const IDENTITY: &str = "network-policy.roadstead.dev/identity";
 
@@ -26,6 +28,14 @@ pub struct Cluster {
     /// This node's; empty until known.
     pub pod_cidrs: Vec<Subnet>,
     pub policies: Listing<NetworkPolicySpec>,
+    /// AdminNetworkPolicies, which come before `policies`.
+    pub admin: Tier,
+    /// The BaselineAdminNetworkPolicy, for pods that `policies` do not isolate.
+    pub baseline: Tier,
+    /// Needed only while either of those has a policy.
+    pub nodes: Listing<Machine>,
+    /// The ranges of all nodes' pods.
+    pub cluster_cidrs: Vec<Subnet>,
     pub namespaces: Listing<Labels>,
     /// This node's pods as the API has them.
     pub pods: Listing<LocalPod>,
@@ -82,6 +92,20 @@ pub struct StandIn {
 }
 
 impl Cluster {
+    /// Of any kind. Without, nobody needs to watch pods and namespaces.
+    pub fn has_policies(&self) -> bool {
+        !self.policies.is_empty() || self.has_admin_policies()
+    }
+
+    /// Of the administrator's two kinds.
+    pub fn has_admin_policies(&self) -> bool {
+        !self.admin.policies.is_empty() || !self.baseline.policies.is_empty()
+    }
+
+    pub(crate) fn has_namespace(&self, name: &str) -> bool {
+        self.namespaces.items.contains_key(&(String::new(), name.to_owned()))
+    }
+
     pub(crate) fn add_sandbox(&mut self, pod: LocalPod) {
         self.sandboxes
             .retain(|old| old.uid != pod.uid && !old.addresses.iter().any(|one| pod.addresses.contains(one)));
@@ -116,6 +140,11 @@ impl<T> Default for Listing<T> {
 }
 
 impl<T: PartialEq> Listing<T> {
+    /// Whether none is known.
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
     /// What `key` is now, or that it is gone. True if that is news.
     pub fn set(&mut self, key: Key, item: Option<T>) -> bool {
         let changed = self.items.get(&key) != item.as_ref();

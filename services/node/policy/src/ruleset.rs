@@ -13,6 +13,16 @@ pub(crate) enum Chain {
     Forward,
     FromPods,
     ToPods,
+    Admin(Way),
+    Baseline(Way),
+}
+
+/// Of a connection, as a pod of this node sees it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Way {
+    In,
+    Out,
+    ToNode,
 }
 
 impl Chain {
@@ -24,6 +34,12 @@ impl Chain {
             Chain::Forward => "forward",
             Chain::FromPods => "from-pods",
             Chain::ToPods => "to-pods",
+            Chain::Admin(Way::In) => "admin-in",
+            Chain::Admin(Way::Out) => "admin-out",
+            Chain::Admin(Way::ToNode) => "admin-to-node",
+            Chain::Baseline(Way::In) => "baseline-in",
+            Chain::Baseline(Way::Out) => "baseline-out",
+            Chain::Baseline(Way::ToNode) => "baseline-to-node",
         }
     }
 }
@@ -89,7 +105,10 @@ fn empty_chains() -> String {
     for name in [Chain::Prerouting, Chain::Input, Chain::Forward].map(Chain::name) {
         text += &format!("add chain inet {TABLE} {name} {{ type filter hook {name} priority filter; }}\n");
     }
-    for name in [Chain::FromPods, Chain::ToPods].map(Chain::name) {
+    let tiers = [Way::In, Way::Out, Way::ToNode]
+        .into_iter()
+        .flat_map(|way| [Chain::Admin(way), Chain::Baseline(way)]);
+    for name in tiers.chain([Chain::FromPods, Chain::ToPods]).map(Chain::name) {
         text += &format!("add chain inet {TABLE} {name}\n");
     }
     text

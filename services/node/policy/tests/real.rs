@@ -10,6 +10,7 @@ use std::time::Duration;
 use dev_netlab::{Host, PATIENCE, is_available};
 use k8s_openapi::api::core::v1::Pod;
 use node_policy::Enforcer;
+use node_policy::admin::{AdminPolicy, Machine};
 use node_policy::model::{Cluster, Group, Identity, Key, LocalPod, StandIn};
 use serde_json::{Value, from_value, json};
 
@@ -77,6 +78,27 @@ impl Lab {
             cluster.policies.complete(&HashSet::new());
             for (at, spec) in specs.iter().enumerate() {
                 cluster.policies.set(key("x", &at.to_string()), Some(from_value(spec.clone()).unwrap()));
+            }
+        });
+    }
+
+    /// These and no others of the administrator's. One without a priority is the baseline. `o` is a node then.
+    fn admin(&self, specs: &[Value]) {
+        self.tell(|cluster| {
+            cluster.cluster_cidrs = ["10.244.0.0/16", "fd00::/30"].map(|all| all.parse().unwrap()).into();
+            cluster.nodes.complete(&HashSet::new());
+            for (name, addresses, pod_cidrs) in
+                [("o", addresses(4), vec![]), ("own", vec![], cluster.pod_cidrs.clone())]
+            {
+                let labels = from_value(json!({"node": name})).unwrap();
+                cluster.nodes.set(key("", name), Some(Machine { labels, addresses, pod_cidrs }));
+            }
+            cluster.admin.policies.complete(&HashSet::new());
+            cluster.baseline.policies.complete(&HashSet::new());
+            for (at, spec) in specs.iter().enumerate() {
+                let tier =
+                    if spec["priority"].is_null() { &mut cluster.baseline } else { &mut cluster.admin };
+                tier.policies.set(key("", &at.to_string()), AdminPolicy::of(spec));
             }
         });
     }
@@ -300,5 +322,90 @@ fn the_nodes_dns_is_reached_as_the_pods_of_kube_dns_would_be() {
         lab.policies(&[spec]);
         lab.hosts[0].expect("udp 10.244.1.1:10053", answer);
         lab.hosts[0].expect("10.244.1.1:10053", "node");
+    }
+}
+
+fn pods(name: &str) -> Value {
+    json!({"pods": {"namespaceSelector": {}, "podSelector": label("pod", name)}})
+}
+
+/// A policy of the administrator's for `a`; each rule is an action and a peer.
+fn over_a(priority: Option<u32>, direction: &str, rules: &[(&str, &Value)]) -> Value {
+    let peers = if direction == "ingress" { "from" } else { "to" };
+    let rules = Value::from_iter(rules.iter().map(|(action, peer)| json!({"action": action, peers: [peer]})));
+    json!({"priority": priority, "subject": pods("a"), direction: rules})
+}
+
+#[test]
+fn the_administrator_has_the_first_word_and_the_last() {
+    let Some(lab) = Lab::start() else { return };
+    let (all, in_y, b) = (&json!({"namespaces": {}}), &json!({"namespaces": label("ns", "y")}), &pods("b"));
+    let (world, unknown) =
+        (&json!({"networks": ["0.0.0.0/0", "::/0"]}), &json!({"namespaces": {"sameLabels": []}}));
+    let inward = |priority, rules: &[_]| over_a(Some(priority), "ingress", rules);
+    let outward = |rules: &[(&str, &Value)]| over_a(Some(1), "egress", rules);
+    let baseline = |rules: &[_]| over_a(None, "ingress", rules);
+    let port = |port: Value| {
+        let mut spec = inward(1, &[("Deny", all)]);
+        spec["ingress"][0]["ports"] = json!([port]);
+        spec
+    };
+    let (open, closed) = (Some(to_a(json!({}))), Some(deny(&["Ingress"])));
+    lab.expect("b>a c>a r>a o>a");
+    for (admin, theirs, claims) in [
+        (vec![inward(1, &[("Deny", in_y)])], &open, "c!a r!a b>a o>a a>c c>b"),
+        (vec![inward(1, &[("Allow", in_y)])], &closed, "c>a r>a b!a c!b"),
+        (vec![inward(1, &[("Allow", b), ("Deny", all)])], &None, "b>a c!a"),
+        (vec![inward(9, &[("Allow", all)]), inward(2, &[("Deny", b)])], &None, "b!a c>a"),
+        (vec![inward(1, &[("Pass", b), ("Deny", all)])], &None, "b>a c!a"),
+        (vec![inward(1, &[("Pass", b), ("Allow", all)])], &closed, "b!a c>a"),
+        (vec![inward(1, &[("Pass", b), ("Allow", all)]), baseline(&[("Deny", all)])], &None, "b!a c>a"),
+        (vec![baseline(&[("Allow", b), ("Deny", all)])], &None, "b>a r!a o>a"),
+        (vec![baseline(&[("Deny", all)])], &open, "b>a"),
+        (vec![baseline(&[("Allow", all)])], &closed, "b!a"),
+        (vec![port(json!({"portNumber": {"protocol": "UDP", "port": 80}}))], &None, "b!a/udp b>a b>a:81/udp"),
+        (vec![port(json!({"portRange": {"start": 70, "end": 80}}))], &None, "b!a b>a:81"),
+        (vec![port(json!({"namedPort": "web"}))], &None, "b!a b>a:81 b>a/udp"),
+        (vec![outward(&[("Allow", all), ("Deny", world)])], &closed, "a>r a>c a!b a!o b>o"),
+        (vec![outward(&[("Deny", &json!({"nodes": label("node", "o")}))])], &None, "a!o a>r o>a"),
+        (vec![inward(1, &[("Allow", unknown)])], &closed, "b!a"),
+        (vec![inward(1, &[("Pass", unknown)])], &open, "b!a o!a"),
+    ] {
+        lab.admin(&admin);
+        lab.policies(theirs.as_slice());
+        lab.expect(claims);
+    }
+    // Nobody gets past a denial by being too new to be known.
+    lab.admin(&[inward(1, &[("Deny", in_y)])]);
+    lab.tell(|cluster| cluster.groups.set(key("", "r"), None));
+    lab.tell(|cluster| cluster.namespaces.set(key("", "y"), None));
+    lab.expect("r!a c!o b>a o>a");
+    lab.policies(&[]);
+    lab.admin(&[]);
+    assert_eq!(lab.node.sh("nft list ruleset"), "");
+}
+
+#[test]
+fn the_administrator_can_keep_a_pod_from_its_own_node() {
+    let Some(lab) = Lab::start() else { return };
+    lab.node.serve("node", 10053);
+    let identity =
+        from_value(json!({"namespace": "kube-system", "labels": {"pod": "dns"}, "ports": []})).ok();
+    let (listener, known_at) = ("10.244.1.1:10053".parse().unwrap(), vec!["10.96.0.10:53".parse().unwrap()]);
+    lab.tell(|cluster| cluster.stand_ins.push(StandIn { listener, protocol: "UDP", known_at, identity }));
+    let (nodes, world) = (&json!({"nodes": {}}), &json!({"networks": ["0.0.0.0/0"]}));
+    for priority in [Some(1), None] {
+        for (rules, dns, node) in [
+            (vec![("Deny", nodes)], "node", "dropped"),
+            (vec![("Deny", world)], "dropped", "dropped"),
+            (vec![("Allow", &pods("dns")), ("Deny", world)], "node", "dropped"),
+            (vec![("Deny", &pods("dns"))], "dropped", "node"),
+        ] {
+            lab.admin(&[over_a(priority, "egress", &rules)]);
+            lab.hosts[0].expect("udp 10.244.1.1:10053", dns);
+            lab.hosts[0].expect("10.244.1.1:10053", node);
+            lab.node.expect("10.244.1.2:80", "a");
+            lab.expect("a>b/v6");
+        }
     }
 }

@@ -161,7 +161,7 @@ async fn report(network: &Network, underlay: &Underlay, told: Option<&NodeCondit
     warn!(on_node = matches!(written, Ok(Ok(_))), "{message}");
 }
 
-fn peer(node: &Node) -> Peer {
+pub fn peer(node: &Node) -> Peer {
     let cidrs =
         node.spec.iter().flat_map(|spec| spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice()));
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
@@ -171,6 +171,7 @@ fn peer(node: &Node) -> Peer {
             .filter(|one| one.type_ == "InternalIP")
             .filter_map(|one| one.address.parse().ok())
             .collect(),
+        created_s: node.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
         ready: condition(node, "Ready").is_some_and(|ready| ready.status == "True"),
     }
 }

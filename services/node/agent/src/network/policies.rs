@@ -13,8 +13,8 @@ use kube::{Api, ResourceExt};
 use node_kubelet::OnAddresses;
 use node_policy::model::{Cluster, Group, Identity, Listing, LocalPod, StandIn};
 
-use super::Network;
 use super::watch::{Heard, follow};
+use super::{Network, admin_policies};
 
 /// How long a new pod waits for its policies before the kubelet says so and tries again.
 const PROTECTED_WITHIN: Duration = Duration::from_secs(20);
@@ -29,9 +29,11 @@ pub fn start(network: &Network, api_at: SocketAddr, dns_at: SocketAddr, tasks: &
             identity: None,
         };
         let dns = |protocol, port_name| kube_dns(dns_at, config.cluster.dns_service, protocol, port_name);
+        cluster.cluster_cidrs = vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr];
         cluster.stand_ins = vec![api, dns("UDP", "dns"), dns("TCP", "dns-tcp")];
         true
     });
+    admin_policies::start(network, tasks);
     tasks.spawn(pods_and_namespaces(network.clone()));
     tasks.spawn(async move {
         let policies = follow::<NetworkPolicy>(reader.either(Api::all), None, |heard| {
@@ -69,13 +71,13 @@ pub fn hear_slice(cluster: &mut Cluster, heard: &Heard<'_, EndpointSlice>) -> bo
             }
             true
         }
-        _ => hear(&mut cluster.groups, heard, Group::of),
+        _ => hear(&mut cluster.groups, heard, Group::of) | admin_policies::hear_slice(cluster, heard),
     }
 }
 
 async fn pods_and_namespaces(Network { config, reader, enforcer, .. }: Network) {
     loop {
-        enforcer.until_policies(true).await;
+        enforcer.until(|cluster| cluster.has_policies()).await;
         let here = Some(format!("spec.nodeName={}", config.name));
         let pods = follow::<Pod>(vec![Api::all(reader.as_node.clone())], here, |heard| {
             enforcer.update(|cluster| {
@@ -92,7 +94,7 @@ async fn pods_and_namespaces(Network { config, reader, enforcer, .. }: Network) 
         });
         tokio::select! {
             _ = futures::future::join(pods, namespaces) => {}
-            () = enforcer.until_policies(false) => {}
+            () = enforcer.until(|cluster| !cluster.has_policies()) => {}
         }
         enforcer.update(|cluster| {
             (cluster.pods, cluster.namespaces) = Default::default();
@@ -102,7 +104,7 @@ async fn pods_and_namespaces(Network { config, reader, enforcer, .. }: Network) 
 }
 
 /// True if `listing` may have changed.
-fn hear<K, T: PartialEq>(
+pub fn hear<K, T: PartialEq>(
     listing: &mut Listing<T>,
     heard: &Heard<'_, K>,
     reduce: impl Fn(&K) -> Option<T>,

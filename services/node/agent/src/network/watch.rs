@@ -20,6 +20,9 @@ use tracing::warn;
 /// Whose rights the network's watches need: upstream's `system:node-proxier`, and `roadstead:network-policy`.
 pub const KUBE_PROXY: &str = "system:kube-proxy";
 
+/// Of the administrator's policies: the only kinds read here that a cluster may not serve.
+pub const POLICY_GROUP: &str = "policy.networking.k8s.io";
+
 /// Pause after all identities were refused.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
@@ -52,9 +55,9 @@ pub enum Heard<'a, K> {
 /// is said and tried again with back-off.
 pub async fn follow<K>(apis: Vec<Api<K>>, fields: Option<String>, mut hear: impl FnMut(Heard<'_, K>) + Send)
 where
-    K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
+    K: Resource + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
 {
-    let what = K::plural(&());
+    let what = apis.first().map_or("", Api::resource_url);
     let config = watcher::Config { field_selector: fields, ..watcher::Config::default() };
     let key = |object: &K| {
         (object.meta().namespace.clone().unwrap_or_default(), object.meta().name.clone().unwrap_or_default())
@@ -73,7 +76,11 @@ where
                     Ok(Event::InitDone) => hear(Heard::Complete(&std::mem::take(&mut present))),
                     Ok(Event::Apply(object)) => hear(Heard::Is(key(&object), &object)),
                     Ok(Event::Delete(object)) => hear(Heard::Gone(key(&object), &object)),
-                    Err(error) if is_forbidden(&error) => break,
+                    Err(error) if has_code(&error, 403) => break,
+                    Err(error) if has_code(&error, 404) && what.contains(POLICY_GROUP) => {
+                        warn!(%what, "not served, so none is in force");
+                        hear(Heard::Complete(&HashSet::new()));
+                    }
                     Err(error) => {
                         warn!(%what, error = &error as &dyn std::error::Error, "watch was cut; trying again")
                     }
@@ -85,12 +92,12 @@ where
     }
 }
 
-fn is_forbidden(error: &watcher::Error) -> bool {
+fn has_code(error: &watcher::Error, code: u16) -> bool {
     use watcher::Error::{InitialListFailed, WatchError, WatchFailed, WatchStartFailed};
     match error {
-        WatchError(status) => status.code == 403,
+        WatchError(status) => status.code == code,
         InitialListFailed(cause) | WatchFailed(cause) | WatchStartFailed(cause) => {
-            matches!(cause, kube::Error::Api(status) if status.code == 403)
+            matches!(cause, kube::Error::Api(status) if status.code == code)
         }
         _ => false,
     }

@@ -8,7 +8,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
+use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, ipproto};
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, timeout_at};
+
+/// Tells our pings from others'.
+const IDENTIFIER: u16 = 82;
+/// Of a ping that only asks whether anybody is there.
+const SMALL_BYTES: u16 = 64;
 
 /// Misses on a plain route before VXLAN is tried.
 const MISSES_ON_ROUTES: u32 = 3;
@@ -25,6 +32,10 @@ pub(super) struct Reach {
     pub tries_vxlan: bool,
     /// When it was last pinged.
     pub round: u64,
+    /// What the path carries, if that is less than pods send.
+    pub mtu: Option<u32>,
+    /// The round from which that is to be measured again.
+    pub measure_at: u64,
     /// This way has worked, and is not given up for a short silence.
     proven: bool,
     misses: u32,
@@ -32,7 +43,15 @@ pub(super) struct Reach {
 
 impl Reach {
     pub fn new(by_vxlan: bool) -> Reach {
-        Reach { by_vxlan, tries_vxlan: by_vxlan, round: 0, proven: by_vxlan, misses: 0 }
+        Reach {
+            by_vxlan,
+            tries_vxlan: by_vxlan,
+            round: 0,
+            mtu: None,
+            measure_at: 0,
+            proven: by_vxlan,
+            misses: 0,
+        }
     }
 
     /// An answer takes both nodes' ways. The search of the `lower` one is a round longer, so that two searches
@@ -68,37 +87,61 @@ pub(super) async fn silent(
     if targets.is_empty() {
         return Ok(targets);
     }
-    // Type, code, checksum (IPv6's is the kernel's to make), identifier, sequence number.
-    let (family, protocol, request, reply) = match source {
-        IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, [8, 0, !8, !82, 0, 82, 0, 0], 0),
-        IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6, [128, 0, 0, 0, 0, 82, 0, 0], 129),
-    };
-    let socket = rustix::net::socket_with(
-        family,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        Some(protocol),
-    )?;
-    rustix::net::bind(&socket, &SocketAddr::new(source, 0))?;
-    // A raw socket sends and receives by the same calls.
-    let socket = std::net::UdpSocket::from(socket);
-    for target in &targets {
-        // No route is one more kind of silence.
-        let _ = socket.send_to(&request, (*target, 0));
-    }
-    let socket = tokio::net::UdpSocket::from_std(socket)?;
-    let (deadline, mut packet) = (tokio::time::Instant::now() + patience, [0u8; 64]);
-    while !targets.is_empty() {
-        let Ok(received) = tokio::time::timeout_at(deadline, socket.recv_from(&mut packet)).await else {
-            break;
-        };
-        let from = received?.1.ip();
-        let header_bytes = if from.is_ipv4() { usize::from(packet[0] & 0x0f) * 4 } else { 0 };
-        if packet[header_bytes] == reply {
-            targets.remove(&from);
-        }
+    let pinger = Pinger::new(source)?;
+    targets.iter().for_each(|target| pinger.send(*target, SMALL_BYTES));
+    let deadline = Instant::now() + patience;
+    while !targets.is_empty()
+        && let Some((from, _)) = pinger.answer(deadline).await?
+    {
+        targets.remove(&from);
     }
     Ok(targets)
+}
+
+/// A raw socket, which sends and receives by the same calls as one of UDP.
+pub(super) struct Pinger(UdpSocket);
+
+impl Pinger {
+    pub fn new(source: IpAddr) -> io::Result<Pinger> {
+        let (family, protocol) = match source {
+            IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP),
+            IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6),
+        };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
+        rustix::net::bind(&socket, &SocketAddr::new(source, 0))?;
+        UdpSocket::from_std(socket.into()).map(Pinger)
+    }
+
+    pub async fn hear_only(&self, from: IpAddr) -> io::Result<()> {
+        self.0.connect((from, 0)).await
+    }
+
+    /// Sends a packet of `size` bytes in all, with that as its sequence number.
+    pub fn send(&self, to: IpAddr, size: u16) {
+        let (kind, header_bytes) = if to.is_ipv4() { (8 << 8, 20) } else { (128 << 8, 40) };
+        // IPv6's checksum is the kernel's to make.
+        let (sum, carry) = size.overflowing_add(kind + IDENTIFIER);
+        let mut request = [kind, !(sum + u16::from(carry)), IDENTIFIER, size].map(u16::to_be_bytes).concat();
+        request.resize(usize::from(size.max(SMALL_BYTES)) - header_bytes, 0);
+        // No route is one more kind of silence.
+        let _ = rustix::net::sendto(&self.0, &request, SendFlags::empty(), &SocketAddr::new(to, 0));
+    }
+
+    /// Who answers next, and to a ping of which size; `None` at the deadline, however much else keeps coming.
+    pub async fn answer(&self, deadline: Instant) -> io::Result<Option<(IpAddr, u16)>> {
+        let mut packet = [0u8; 68];
+        while let Ok(received) = timeout_at(deadline, self.0.recv_from(&mut packet)).await {
+            let from = received?.1.ip();
+            let (reply, start) =
+                if from.is_ipv4() { (0, usize::from(packet[0] & 0x0f) * 4) } else { (129, 0) };
+            let word = |at: usize| u16::from_be_bytes([packet[start + at], packet[start + at + 1]]);
+            if packet[start] == reply && word(4) == IDENTIFIER {
+                return Ok(Some((from, word(6))));
+            }
+        }
+        Ok(None)
+    }
 }
 
 #[cfg(test)]

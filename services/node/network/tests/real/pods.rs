@@ -29,6 +29,7 @@ fn pair(subnets: [u8; 2], mode: Mode) -> Option<(Host, [Node; 2])> {
             .into(),
         addresses: vec![[192, 0, subnets[number - 1], number as u8].into()],
         ready: true,
+        created_s: 0,
     };
     let nodes = [(1, "one"), (2, "two")].map(|(number, name)| {
         let (host, pod, own) = (Host::create(), Host::create(), peer(number));
@@ -154,10 +155,14 @@ fn only_nodes_reach_the_vxlan_port() {
     two.host.sh("ip link delete roadstead-vx");
     let port = two.host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
     port.set_read_timeout(Some(PATIENCE)).unwrap();
-    for (from, mark) in [(&network, 1), (&pod, 2), (&one.host, 3)] {
+    two.host.sh(
+        "nft 'add table ip service; add chain ip service to { type nat hook prerouting priority dstnat; }
+        add rule ip service to udp dport 30000 dnat to 192.0.2.2:4789'",
+    );
+    for (from, to, mark) in [(&network, 4789, 1), (&pod, 4789, 2), (&pod, 30000, 4), (&one.host, 4789, 3)] {
         from.expect("192.0.2.2:80", "node");
         from.enter(|| {
-            UdpSocket::bind("0.0.0.0:0")?.send_to(&[8, 0, 0, 0, 0, 0, 82, 0, mark], "192.0.2.2:4789")
+            UdpSocket::bind("0.0.0.0:0")?.send_to(&[8, 0, 0, 0, 0, 0, 82, 0, mark], ("192.0.2.2", to))
         })
         .unwrap();
     }
@@ -234,4 +239,49 @@ fn a_node_without_vxlan_says_so_or_does_without() {
     let said = new(Mode::Vxlan).unwrap_err().to_string();
     assert!(said.contains("CONFIG_VXLAN, or UDP port 4789 is taken") && !said.contains('\n'), "{said}");
     assert_eq!(new(Mode::Auto).unwrap().pod_mtu(), 65535);
+}
+
+#[test]
+fn neither_a_pod_nor_a_neighbour_sends_under_a_pods_address() {
+    let Some((network, [one, two])) = pair([2, 3], Mode::Auto) else { return };
+    let pod = one.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
+    let victim = two.host.attach("veth0", &[("10.244.2.2", "10.244.2.1")]);
+    let _beside = two.host.attach("veth1", &[("10.244.2.3", "10.244.2.1")]);
+    network.sh("ip route add 10.244.2.0/24 via 192.0.3.2");
+    victim.serve("victim", 80);
+    let socket = victim.enter(|| UdpSocket::bind("0.0.0.0:9")).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    for (from, forged) in
+        [(&pod, "10.244.1.9"), (&pod, "198.51.100.1"), (&network, "10.244.1.2"), (&network, "10.244.2.3")]
+    {
+        from.expect("10.244.2.2:80", "victim");
+        from.sh(&format!("ip addr add {forged}/32 dev lo"));
+        for (source, mark) in [(forged, b"f"), ("0.0.0.0", b"t")] {
+            from.enter(|| UdpSocket::bind((source, 0))?.send_to(mark, "10.244.2.2:9")).unwrap();
+        }
+        let mut first = [0];
+        socket.recv(&mut first).unwrap();
+        assert_eq!(&first, b"t", "{forged} was believed");
+    }
+}
+
+#[test]
+fn a_path_that_swallows_large_packets_is_measured() {
+    for (mode, mtu) in [(Mode::Vxlan, "mtu 1290"), (Mode::Routes, "mtu 1340")] {
+        let Some((network, [mut one, two])) = pair([2, 2], mode) else { return };
+        one.cni("ADD", &Value::Null);
+        two.cni("ADD", &Value::Null);
+        // Segments that are yet to be cut would pass any virtual link.
+        one.pod.sh("ip link set eth0 gso_max_segs 1");
+        network.sh("ip link set n1 mtu 1340");
+        let way = |node: &Node| node.host.sh("ip route show 10.244.2.0/24");
+        let brief = Duration::from_millis(100);
+        until("the path is measured", || one.probe(brief) && way(&one).contains(mtu));
+        transfer(&one.pod, &two.pod, "10.244.2.2", 1 << 18);
+        one.underlay = underlay(&one.host, &one.own, mode);
+        one.apply();
+        assert!(way(&one).contains(mtu), "a restart keeps what was measured");
+        network.sh("ip link set n1 mtu 1500");
+        until("the path is wide again", || one.probe(brief) && !way(&one).contains("mtu"));
+    }
 }

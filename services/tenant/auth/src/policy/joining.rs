@@ -77,7 +77,11 @@ const OUR_ROLES: &[RoleRow] = &[
     // It enforces NetworkPolicies too. Still no pods: their labels and addresses come as EndpointSlices.
     role(
         "roadstead:network-policy",
-        &[on("list watch", "networking.k8s.io", "networkpolicies"), on("list watch", "core", "namespaces")],
+        &[
+            on("list watch", "networking.k8s.io", "networkpolicies"),
+            on("list watch", "policy.networking.k8s.io", "adminnetworkpolicies baselineadminnetworkpolicies"),
+            on("list watch", "core", "namespaces"),
+        ],
     ),
 ];
 

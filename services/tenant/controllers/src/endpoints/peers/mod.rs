@@ -5,6 +5,9 @@
 //! an EndpointSlice of no Service, which nodes watch anyway. The slices lie in kube-system, where the owners of
 //! other namespaces cannot forge them. They grow with pods and not with policies, and without a policy there are none.
 //!
+//! A definition of the administrator's policies (KEP-2091) counts as a policy, and has an empty slice of its own
+//! name, by which nodes learn that there is such a kind to watch.
+//!
 //! Not here: what policies mean (`node-policy`).
 
 #[cfg(test)]
@@ -27,6 +30,10 @@ use crate::world::World;
 const NAMESPACE: &str = "kube-system";
 const MANAGER: &str = "network-policy.roadstead.dev";
 const IDENTITY: &str = "network-policy.roadstead.dev/identity";
+const ADMIN_DEFINITIONS: [&str; 2] = [
+    "adminnetworkpolicies.policy.networking.k8s.io",
+    "baselineadminnetworkpolicies.policy.networking.k8s.io",
+];
 /// kube-proxy does not watch slices with this label.
 const HEADLESS: &str = "service.kubernetes.io/headless";
 /// What one slice may hold.
@@ -42,6 +49,7 @@ pub struct PolicyPeers {
     groups: HashMap<String, Group>,
 }
 
+#[derive(Default)]
 struct Group {
     identity: String,
     /// An address may be there twice, while one pod hands it to the next.
@@ -53,12 +61,13 @@ impl Controller for PolicyPeers {
         "endpointslice-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
-        &[res::NETWORK_POLICIES, res::PODS, res::SLICES]
+        &[res::NETWORK_POLICIES, res::DEFINITIONS, res::PODS, res::SLICES]
     }
 
     fn concerns(&mut self, world: &World, change: &Change<'_>, _now: Now, wake: &mut dyn FnMut(Key)) {
         let mut wake = |name: &str| wake(Key::new(res::SLICES, NAMESPACE, name));
-        let wanted = world.count(res::NETWORK_POLICIES) > 0;
+        let wanted = world.count(res::NETWORK_POLICIES) > 0
+            || ADMIN_DEFINITIONS.iter().any(|name| is_defined(world, name));
         if wanted && !self.active {
             self.active = true;
             world.all(res::PODS).for_each(|pod| self.place(pod, read(pod), &mut wake));
@@ -73,12 +82,16 @@ impl Controller for PolicyPeers {
         {
             wake(&object.header.name);
         }
+        if change.of == res::DEFINITIONS && ADMIN_DEFINITIONS.contains(&&*object.header.name) {
+            wake(&object.header.name);
+        }
     }
 
     fn plan(&mut self, world: &World, key: &Key, _now: Now) -> Plan {
         let resource = world.catalog().get(res::SLICES);
         let of = resource.gvr.clone();
-        let action = match (self.groups.get(&*key.name), world.at(key)) {
+        let sign = is_defined(world, &key.name).then(Group::default);
+        let action = match (self.groups.get(&*key.name).or(sign.as_ref()), world.at(key)) {
             (None, slice) => slice
                 .filter(|slice| is_ours(slice) && !world.is_deleting(slice))
                 .map(|slice| Action::Delete(convert::deletion(world, res::SLICES, slice))),
@@ -164,6 +177,13 @@ impl Group {
         }
         changed.then_some(slice)
     }
+}
+
+/// Whether `name` is the definition of one of the administrator's kinds, and the cluster has it.
+fn is_defined(world: &World, name: &str) -> bool {
+    world.count(res::DEFINITIONS) > 0
+        && ADMIN_DEFINITIONS.contains(&name)
+        && world.at(&Key::new(res::DEFINITIONS, "", name)).is_some()
 }
 
 fn is_ours(slice: &Object) -> bool {

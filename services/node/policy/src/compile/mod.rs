@@ -6,6 +6,8 @@
 //!
 //! Rules follow from policies alone. Which pods they mean is in sets, so pods come and go as elements.
 
+mod tiers;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -16,19 +18,24 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use node_network::{Family, Subnet, nft};
 
 use crate::model::{Cluster, Identity, Labels, StandIn};
-use crate::ruleset::{Chain, Ruleset, Set};
+use crate::ruleset::{Chain, Ruleset, Set, Way};
 
 /// The table for `cluster`; `None` while too little of it is known.
 pub(crate) fn compile(cluster: &Cluster) -> Option<Ruleset> {
     let mut ruleset = Ruleset::default();
-    if cluster.policies.complete && cluster.policies.items.is_empty() {
+    // Which kinds are defined is told with the groups.
+    let is_awaited =
+        [&cluster.admin, &cluster.baseline].iter().any(|tier| tier.defined && !tier.policies.complete);
+    if is_awaited || !cluster.policies.complete || !cluster.groups.complete {
+        return None;
+    }
+    if !cluster.has_policies() {
         return Some(ruleset);
     }
     let listed = [
-        cluster.policies.complete,
         cluster.namespaces.complete,
         cluster.pods.complete,
-        cluster.groups.complete,
+        cluster.nodes.complete || !cluster.has_admin_policies(),
     ];
     if listed.contains(&false) || cluster.pod_cidrs.is_empty() {
         return None;
@@ -38,6 +45,8 @@ pub(crate) fn compile(cluster: &Cluster) -> Option<Ruleset> {
     for chain in [Chain::Forward, Chain::Input] {
         ruleset.rule(chain, "ct state established,related accept");
     }
+    // A pod that may not reach its node must still find its gateway.
+    ruleset.rule(Chain::Input, "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept");
     for cidr in &cluster.pod_cidrs {
         Compiler::new(cluster, *cidr, &mut ruleset).compile();
     }
@@ -102,6 +111,8 @@ impl<'a> Compiler<'a> {
     fn new(cluster: &'a Cluster, cidr: Subnet, ruleset: &'a mut Ruleset) -> Compiler<'a> {
         let mut local = cluster.local_addresses();
         local.retain(|address, _| cidr.contains(*address));
+        // Without its namespace's labels nobody knows whose subject a pod is, so it stays closed.
+        local.retain(|_, pod| !cluster.has_admin_policies() || cluster.has_namespace(&pod.namespace));
         // Of its own addresses this node knows better.
         let is_remote = |address: &IpAddr| Family::of(*address) == cidr.family() && !cidr.contains(*address);
         let remote = cluster
@@ -137,8 +148,6 @@ impl<'a> Compiler<'a> {
         let pairs = self.local.keys().map(|address| format!("{address} . {address}")).collect();
         let itself = self.set("itself", Some(cidr.family().address_type()), pairs);
         self.ruleset.rule(Chain::Forward, format!("{ip} saddr . {ip} daddr {itself} accept"));
-        self.direction(Direction::Egress);
-        self.direction(Direction::Ingress);
         for stand_in in
             self.cluster.stand_ins.iter().filter(|one| Family::of(one.listener.ip()) == cidr.family())
         {
@@ -152,7 +161,10 @@ impl<'a> Compiler<'a> {
                 Chain::Input,
                 format!("{to} iif != lo {ip} saddr {cidr} {ip} saddr != {allowed} counter drop"),
             );
+            self.ruleset.rule(Chain::Input, format!("{to} accept"));
         }
+        self.direction(Direction::Egress);
+        self.direction(Direction::Ingress);
     }
 
     fn direction(&mut self, direction: Direction) {
@@ -167,25 +179,25 @@ impl<'a> Compiler<'a> {
                 continue;
             }
             let selected = self.set("selected", None, selected);
-            // For whoever reads the table. A comment holds 128 bytes.
-            let comment: String = format!("{namespace}/{name}")
-                .chars()
-                .filter(|c| c.is_ascii_graphic() && *c != '"')
-                .take(120)
-                .collect();
+            let comment = comment(&format!("{namespace}/{name}"));
             for (peers, ports) in rules {
                 let peers = alternatives(peers, |peer| self.peer(namespace, peer, peer_end));
                 let ports = self.ports(ports);
                 for (peer, port) in peers.iter().flat_map(|peer| ports.iter().map(move |port| (peer, port))) {
-                    self.ruleset.rule(
-                        chain,
-                        format!("{ip} {own_end} {selected} {peer} {port} return comment \"{comment}\""),
-                    );
+                    self.ruleset
+                        .rule(chain, format!("{ip} {own_end} {selected} {peer} {port} return {comment}"));
                 }
             }
         }
         let isolated = self.set("isolated", None, isolated);
-        self.ruleset.rule(Chain::Forward, format!("{ip} {own_end} {isolated} jump {}", chain.name()));
+        if !self.cluster.has_admin_policies() {
+            self.ruleset.rule(Chain::Forward, format!("{ip} {own_end} {isolated} jump {}", chain.name()));
+        } else if direction == Direction::Ingress {
+            self.tiers(Way::In, &isolated);
+        } else {
+            self.tiers(Way::Out, &isolated);
+            self.tiers(Way::ToNode, &isolated);
+        }
     }
 
     /// The match for a peer; `None` if it is nobody in this family.
@@ -265,23 +277,19 @@ impl<'a> Compiler<'a> {
                     && matches(peer.pod_selector.as_ref(), &other.labels)
             }),
         };
-        let is_port = |port: &NetworkPolicyPort, at: &SocketAddr| match &port.port {
-            _ if protocol(port) != Some(stand_in.protocol) => false,
-            Some(IntOrString::String(name)) => {
-                other.is_some_and(|other| other.ports_named(name, stand_in.protocol).contains(&at.port()))
-            }
-            _ => numbers(port).is_some_and(|range| range.contains(&at.port())),
-        };
         let allows = |(peers, ports): &Rule<'_>| {
             stand_in.known_at.iter().any(|at| {
                 (peers.is_empty() || peers.iter().any(|peer| is_peer(peer, at)))
-                    && (ports.is_empty() || ports.iter().any(|port| is_port(port, at)))
+                    && opens(ports, stand_in, at.port())
             })
         };
         let policies =
             self.cluster.policies.items.iter().filter(|((namespace, _), spec)| selects(namespace, spec, pod));
         let policies: Vec<_> = policies.filter_map(|(_, spec)| Direction::Egress.rules(spec)).collect();
-        policies.is_empty() || policies.iter().flatten().any(allows)
+        self.verdict(&self.cluster.admin, pod, stand_in)
+            .or_else(|| (!policies.is_empty()).then(|| policies.iter().flatten().any(allows)))
+            .or_else(|| self.verdict(&self.cluster.baseline, pod, stand_in))
+            .unwrap_or(true)
     }
 
     fn shared_set(
@@ -308,6 +316,24 @@ impl<'a> Compiler<'a> {
         self.ruleset.sets.insert(name.clone(), Set { types: types.join(" . "), elements });
         format!("@{name}")
     }
+}
+
+/// Whether a rule's `ports` mean the port `number` of `stand_in`.
+fn opens(ports: &[NetworkPolicyPort], stand_in: &StandIn, number: u16) -> bool {
+    let means = |port: &NetworkPolicyPort| match &port.port {
+        _ if protocol(port) != Some(stand_in.protocol) => false,
+        Some(IntOrString::String(name)) => {
+            stand_in.identity.iter().any(|it| it.ports_named(name, stand_in.protocol).contains(&number))
+        }
+        _ => numbers(port).is_some_and(|range| range.contains(&number)),
+    };
+    ports.is_empty() || ports.iter().any(means)
+}
+
+/// For whoever reads the table. A comment holds 128 bytes.
+fn comment(policy: &str) -> String {
+    let text: String = policy.chars().filter(|c| c.is_ascii_graphic() && *c != '"').take(120).collect();
+    format!("comment \"{text}\"")
 }
 
 /// The matches for `items`; for none at all, the one that everything meets.
