@@ -27,7 +27,7 @@ pub(crate) struct Driver {
 }
 
 /// A socket held by its descriptor: its own path may be longer than the 107 bytes that `connect` takes.
-pub(crate) struct Connection {
+pub struct Connection {
     channel: Channel,
     _socket: OwnedFd,
 }
@@ -64,6 +64,7 @@ impl Driver {
 }
 
 impl Connection {
+    /// Connects with the first call.
     pub fn open(path: &Path) -> Result<Connection, CsiError> {
         let open = || -> io::Result<Connection> {
             let socket = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
@@ -80,7 +81,7 @@ impl Connection {
     }
 
     /// Of use for as long as `self` lives.
-    pub fn node(&self) -> NodeClient<Channel> {
+    pub(crate) fn node(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel())
     }
 }

@@ -6,7 +6,7 @@
 //! (`records`), so it can be undone after any crash, without the pod's document.
 //!
 //! Not here: provisioning and attaching (the driver's controller), SELinux mount options, volume health, device
-//! and DRA plug-ins, and upstream's translation of in-tree volumes.
+//! and DRA plug-ins (see [`OtherPlugins`]), and upstream's translation of in-tree volumes.
 
 mod announce;
 mod driver;
@@ -32,8 +32,10 @@ use node_volumes::{CsiSource, Drivers, Published, Sources};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub use crate::driver::Connection;
 use crate::driver::Driver;
 use crate::records::Records;
+pub use crate::registration::OtherPlugins;
 
 /// Why a volume is not there, or not gone. The text is for an event, and so includes its cause.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use node_volumes::host_path::on_this_node;
 use tokio::time::Instant;
 
 use crate::driver::{Connection, Driver};
@@ -24,6 +25,14 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest pause before a socket that failed is asked again.
 const RETRY_MAX: Duration = Duration::from_secs(120);
 
+/// Takes the plug-ins that register in the same folder and are no CSI drivers.
+pub trait OtherPlugins: Send + Sync {
+    /// One has answered on `socket`, and serves at `endpoint` of this node. `None`: its type is not for this taker.
+    fn add(&self, socket: &Path, info: &PluginInfo, endpoint: PathBuf) -> Option<Result<(), String>>;
+    /// Whoever registered on `socket` is gone.
+    fn remove(&self, socket: &Path);
+}
+
 struct Socket {
     /// Tells it from an earlier one of the same name.
     made: SystemTime,
@@ -34,7 +43,7 @@ struct Socket {
 
 impl Csi {
     /// Registers drivers as they come and go, and keeps the cluster told of them and their volumes, for ever.
-    pub async fn run(self: Arc<Csi>) {
+    pub async fn run(self: Arc<Csi>, others: Arc<dyn OtherPlugins>) {
         let mut known: BTreeMap<PathBuf, Socket> = BTreeMap::new();
         // The uid of the Node that has heard all: one that is made anew has lost its labels and its CSINode.
         let mut announced_to = None;
@@ -42,6 +51,9 @@ impl Csi {
             let found = sockets(&self.root.join(FOLDER));
             known.retain(|path, socket| {
                 let stays = found.get(path) == Some(&socket.made);
+                if !stays {
+                    others.remove(path);
+                }
                 if !stays && self.drivers.lock().remove(path).is_some() {
                     announced_to = None;
                 }
@@ -54,9 +66,10 @@ impl Csi {
                 if socket.due.take_if(|due| *due <= now).is_none() {
                     continue;
                 }
-                let registered = tokio::time::timeout(REGISTER_TIMEOUT, self.register(&path)).await;
+                let registered = tokio::time::timeout(REGISTER_TIMEOUT, self.register(&path, &*others)).await;
                 if let Err(error) = registered.unwrap_or_else(|late| Err(CsiError::Unmet(late.to_string()))) {
                     tracing::warn!(socket = %path.display(), %error, "plug-in is not registered");
+                    others.remove(&path);
                     if self.drivers.lock().remove(&path).is_some() {
                         announced_to = None;
                     }
@@ -81,13 +94,16 @@ impl Csi {
         self.report_in_use().await
     }
 
-    async fn register(&self, socket: &Path) -> Result<(), CsiError> {
+    async fn register(&self, socket: &Path, others: &dyn OtherPlugins) -> Result<(), CsiError> {
         let connection = Connection::open(socket)?;
         let mut plugin = RegistrationClient::new(connection.channel());
         let info = plugin.get_info(InfoRequest {}).await.map_err(CsiError::of_call("GetInfo"))?.into_inner();
         let added = async {
-            check(&info).map_err(CsiError::Unmet)?;
             let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
+            if let Some(added) = others.add(socket, &info, on_this_node(&self.root, endpoint)) {
+                return added.map_err(CsiError::Unmet);
+            }
+            check(&info).map_err(CsiError::Unmet)?;
             let driver = Driver::ask(&self.root, &info.name, endpoint).await?;
             self.drivers.lock().insert(socket.to_owned(), Arc::new(driver));
             self.announce_drivers().await
@@ -98,7 +114,7 @@ impl Csi {
         let told = plugin.notify_registration_status(status).await;
         added?;
         told.map_err(CsiError::of_call("NotifyRegistrationStatus"))?;
-        tracing::info!(driver = info.name, "CSI driver is registered");
+        tracing::info!(driver = info.name, kind = info.r#type, "plug-in is registered");
         Ok(())
     }
 }

@@ -5,12 +5,13 @@
 //! `translate` and `resources` turn its spec into what the runtime and the kernel are told. `node` keeps the Node object and its
 //! Lease, `server` answers the API server on port 10250. Beside the workers, `eviction`, `gc`, `storage` and
 //! `shutdown` look after the machine, by the figures of `stats` and the settings of [`MachineConfig`].
+//! `hardware` gives containers CPUs, memory and devices of their own.
 //!
 //! All paths and names come from [`Config`], so that several nodes can share a machine. The kubelet reaches its
 //! cluster over the API alone, as `system:node:<name>`.
 //!
 //! Not here: joining a cluster and certificates (`node-agent`), pod addresses and Services (`node-network`,
-//! `node-proxy`), containerd's process (`node-runtime`), device plug-ins, CPU and memory managers.
+//! `node-proxy`), containerd's process (`node-runtime`).
 
 mod admission;
 mod cluster;
@@ -18,6 +19,7 @@ mod config;
 mod events;
 mod eviction;
 mod gc;
+mod hardware;
 mod images;
 mod lifecycle;
 mod logs;
@@ -69,6 +71,8 @@ pub enum KubeletError {
     },
     #[error("machine settings: {0}")]
     Settings(&'static str),
+    #[error("{0:#}")]
+    Hardware(anyhow::Error),
     #[error("cgroups are not usable")]
     Cgroups(#[source] io::Error),
     #[error(transparent)]
@@ -117,7 +121,9 @@ impl Kubelet {
 
         let tasks = tasks.child();
         let (client, clock) = (config.client.clone(), config.clock.clone());
-        let allocatable = node::allocatable(&config);
+        let hardware =
+            Arc::new(hardware::Hardware::start(&config, &cgroups, &tasks).map_err(KubeletError::Hardware)?);
+        let allocatable = node::allocatable(&config, &hardware.huge_pages);
         let cluster = cluster::Cluster::start(client.clone(), clock.clone(), allocatable, &tasks);
         let csi = node_csi::Csi::open(
             &config.root_dir,
@@ -134,6 +140,7 @@ impl Kubelet {
             events: events::Events::start(client, config.node_name.clone(), clock, &tasks),
             volumes: Volumes::new(&config.root_dir).with_drivers(csi.clone()),
             csi,
+            hardware,
             pressure: Default::default(),
             stats: stats::Stats::new(config.clock.now()),
             unused_images: Default::default(),
@@ -157,7 +164,8 @@ impl Kubelet {
         let uid = node::register(&shared).await;
         let address = server::start(shared.clone(), pods.clone()).await?;
         tasks.spawn(shared.cluster.clone().follow_node(shared.config.node_name.clone()));
-        tasks.spawn(shared.csi.clone().run());
+        tasks.spawn(shared.csi.clone().run(shared.hardware.clone()));
+        tasks.spawn(hardware::run(shared.clone(), pods.clone()));
         tasks.spawn(storage::delete_local_paths(shared.clone()));
         tasks.spawn(storage::maintain_csi_volumes(shared.clone(), pods.clone()));
         tasks.spawn(eviction::run(shared.clone(), pods.clone()));

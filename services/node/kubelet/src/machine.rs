@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Capacity;
 use crate::eviction::thresholds::{Amount, Signal, Threshold};
+use crate::pod::CRITICAL_PRIORITY;
 
 /// Upstream's percentages of a disk are taken of this much at most, unless the node's owner sets them. What a
 /// node needs to go on working does not grow with its disk, and 100 GiB free of a terabyte is no emergency.
@@ -26,6 +27,8 @@ pub struct MachineConfig {
     eviction_hard: BTreeMap<Signal, Amount>,
     eviction_soft: BTreeMap<Signal, Amount>,
     eviction_soft_grace_period: BTreeMap<Signal, SignedDuration>,
+    /// Once a threshold is met, it stays so until this much more is available.
+    eviction_minimum_reclaim: BTreeMap<Signal, Amount>,
     /// Seconds.
     pub(crate) eviction_max_pod_grace_period: u32,
     pub(crate) eviction_pressure_transition_period: SignedDuration,
@@ -39,10 +42,23 @@ pub struct MachineConfig {
     #[serde(rename = "imageMaximumGCAge")]
     pub(crate) image_maximum_gc_age: SignedDuration,
     /// Zero: pods are not ended when the machine shuts down, and start again with it.
-    pub(crate) shutdown_grace_period: SignedDuration,
-    pub(crate) shutdown_grace_period_critical_pods: SignedDuration,
+    shutdown_grace_period: SignedDuration,
+    shutdown_grace_period_critical_pods: SignedDuration,
+    /// In place of the two above.
+    shutdown_grace_period_by_pod_priority: Vec<PriorityPeriod>,
+    /// The CPU, memory and topology managers.
+    #[serde(flatten)]
+    pub(crate) pinning: node_pinning::Settings,
     /// How often pressure, storage limits and the size of logs are looked at; slower chores take multiples of it.
     housekeeping_interval: SignedDuration,
+}
+
+/// The part of a shutdown for pods from this priority up to the next that is named (KEP-2712).
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct PriorityPeriod {
+    priority: i32,
+    shutdown_grace_period_seconds: u32,
 }
 
 /// Kept for the operating system and the node's own programs.
@@ -61,6 +77,7 @@ impl Default for MachineConfig {
             eviction_hard: BTreeMap::new(),
             eviction_soft: BTreeMap::new(),
             eviction_soft_grace_period: BTreeMap::new(),
+            eviction_minimum_reclaim: BTreeMap::new(),
             eviction_max_pod_grace_period: 0,
             eviction_pressure_transition_period: SignedDuration::from_mins(5),
             image_gc_high_threshold_percent: None,
@@ -69,6 +86,8 @@ impl Default for MachineConfig {
             image_maximum_gc_age: SignedDuration::ZERO,
             shutdown_grace_period: SignedDuration::ZERO,
             shutdown_grace_period_critical_pods: SignedDuration::ZERO,
+            shutdown_grace_period_by_pod_priority: Vec::new(),
+            pinning: node_pinning::Settings::default(),
             housekeeping_interval: SignedDuration::from_secs(10),
         }
     }
@@ -90,6 +109,10 @@ impl MachineConfig {
             )
         } else if self.shutdown_grace_period_critical_pods > self.shutdown_grace_period {
             Err("shutdownGracePeriodCriticalPods must not be longer than shutdownGracePeriod")
+        } else if self.shutdown_grace_period.is_positive()
+            && !self.shutdown_grace_period_by_pod_priority.is_empty()
+        {
+            Err("shutdownGracePeriod and shutdownGracePeriodByPodPriority cannot both be set")
         } else if !self.housekeeping_interval.is_positive() {
             Err("housekeepingInterval must be positive")
         } else {
@@ -101,10 +124,30 @@ impl MachineConfig {
         self.housekeeping_interval.unsigned_abs()
     }
 
+    /// The stages of a shutdown, by the priority at which each begins; none if pods are not ended.
+    pub(crate) fn shutdown_periods(&self) -> BTreeMap<i32, SignedDuration> {
+        let (all, critical) = (self.shutdown_grace_period, self.shutdown_grace_period_critical_pods);
+        if all.is_positive() {
+            return [(0, all - critical), (CRITICAL_PRIORITY, critical)].into();
+        }
+        let stage = |one: &PriorityPeriod| {
+            (one.priority, SignedDuration::from_secs(one.shutdown_grace_period_seconds.into()))
+        };
+        self.shutdown_grace_period_by_pod_priority.iter().map(stage).collect()
+    }
+
+    /// How far beyond a threshold that was met evictions go on.
+    pub(crate) fn minimum_reclaim(&self, signal: Signal, capacity: u64) -> u64 {
+        self.eviction_minimum_reclaim.get(&signal).map_or(0, |amount| amount.of(capacity))
+    }
+
     /// What all pods together are held to.
     pub(crate) fn for_pods(&self, capacity: &Capacity) -> Capacity {
         let Reserved { cpu, memory, ephemeral_storage } = &self.system_reserved;
-        let cpu = cpu.as_ref().and_then(quantity::milli).map_or(0, i64::unsigned_abs);
+        let cpu = match self.pinning.reserved_system_cpus.len() as u64 {
+            0 => cpu.as_ref().and_then(quantity::milli).map_or(0, i64::unsigned_abs),
+            named => named * 1000,
+        };
         let less = |all: u64, kept: &Option<Amount>| all.saturating_sub(kept.map_or(0, |kept| kept.of(all)));
         Capacity {
             cpu_millis: capacity.cpu_millis.saturating_sub(cpu),
@@ -169,6 +212,7 @@ mod tests {
                 250,
                 (2000, 4096, 225),
             ),
+            (json!({ "reservedSystemCPUs": "0", "systemReserved": { "cpu": "1m" } }), 20, (1000, 3996, 18)),
             (reserved, 20, (1500, 2972, 17)),
             (json!({ "systemReserved": { "memory": "1Ti" } }), 20, (2000, 0, 18)),
         ] {
@@ -196,6 +240,8 @@ mod tests {
             (json!({ "evictionHard": { "memory.available": "-1" } }), false),
             (json!({ "evictionSoft": { "memory.available": "1Gi" } }), false),
             (json!({ "systemReserved": { "cpu": "some" } }), false),
+            (json!({ "cpuManagerPolicy": "static" }), true),
+            (json!({ "cpuManagerPolice": "static" }), false),
             (json!({ "imageGCHighThresholdPercent": 70 }), false),
             (json!({ "shutdownGracePeriodCriticalPods": "10s" }), false),
             (json!({ "shutdownGracePeriod": "1m30s", "shutdownGracePeriodCriticalPods": "10s" }), true),

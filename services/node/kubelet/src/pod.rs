@@ -21,7 +21,7 @@ pub const DEFAULT_GRACE_S: i64 = 30;
 pub const SOURCE: &str = "kubernetes.io/config.source";
 
 /// The priority of `system-cluster-critical`.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// Questions to a pod; missing fields read as their defaults, since the API server filled them in.
 pub trait PodExt {

@@ -15,6 +15,7 @@ use crate::config::{Config, SwapBehavior};
 use crate::events::Events;
 use crate::eviction::PressureWatch;
 use crate::gc::images::UnusedImages;
+use crate::hardware::Hardware;
 use crate::images::access::Access;
 use crate::lifecycle::observed::Observed;
 use crate::pod::PodExt;
@@ -30,6 +31,7 @@ pub struct Shared {
     pub events: Events,
     pub volumes: Volumes,
     pub csi: Arc<node_csi::Csi>,
+    pub hardware: Arc<Hardware>,
     pub cgroups: Cgroups,
     pub pressure: PressureWatch,
     pub stats: Stats,

@@ -218,6 +218,8 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
   disable_apparmor = {no_apparmor}
   max_container_log_line_size = 16384
   device_ownership_from_security_context = false
+  disable_hugetlb_controller = false
+  enable_cdi = true
 
   [plugins."io.containerd.grpc.v1.cri".containerd]
     snapshotter = "{snapshotter}"

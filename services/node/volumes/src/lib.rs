@@ -12,6 +12,7 @@ mod claims;
 mod content;
 pub mod downward;
 pub mod host_path;
+mod huge_pages;
 mod mounted;
 mod mounts;
 pub mod quantity;

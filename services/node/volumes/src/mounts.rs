@@ -41,6 +41,12 @@ pub fn mount_tmpfs(path: &Path, size: Option<i64>) -> io::Result<()> {
     Ok(())
 }
 
+/// Huge pages of `page_bytes` each as a file system. The pod's cgroup limits how many.
+pub fn mount_hugetlbfs(path: &Path, page_bytes: i64) -> io::Result<()> {
+    let options = format!("mode=0777,pagesize={page_bytes}");
+    Ok(mount(Some("nodev"), path, Some("hugetlbfs"), MsFlags::empty(), Some(options.as_str()))?)
+}
+
 /// Shows `source` (file or folder) at `target` as well.
 pub fn bind(source: &Path, target: &Path) -> io::Result<()> {
     mount(Some(source), target, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;

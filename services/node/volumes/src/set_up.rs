@@ -12,7 +12,7 @@ use crate::claims::{Backing, Bound};
 use crate::tree::{self, ChangePolicy};
 use crate::{
     CLAIMED, CsiSource, ReadyVolume, Sources, VolumeError, Volumes, atomic, content, file_error, host_path,
-    mounts, quantity,
+    huge_pages, mounts, quantity,
 };
 
 /// Below a pod's folder, a file for each volume that is no claim and has been given to the pod's group.
@@ -80,10 +80,13 @@ impl SetUp<'_> {
         source: &EmptyDirVolumeSource,
         marker: PathBuf,
     ) -> Result<ReadyVolume, VolumeError> {
-        let in_memory = match source.medium.as_deref().unwrap_or_default() {
-            "" => false,
-            "Memory" => true,
-            _ => return Err(self.unsupported("huge page")),
+        let (in_memory, page_bytes) = match source.medium.as_deref().unwrap_or_default() {
+            "" => (false, None),
+            "Memory" => (true, None),
+            medium if medium.starts_with("HugePages") => {
+                (true, Some(huge_pages::page_size(self.pod, medium).map_err(|why| self.waits(why))?))
+            }
+            medium => return Err(self.waits(format!("unknown storage medium {medium:?}"))),
         };
         let path = self.path("empty-dir");
         let make = || -> io::Result<()> {
@@ -92,6 +95,9 @@ impl SetUp<'_> {
             if in_memory && !mounts::is_mounted(&path)? {
                 if marker.exists() {
                     fs::remove_file(&marker)?;
+                }
+                if let Some(page_bytes) = page_bytes {
+                    return mounts::mount_hugetlbfs(&path, page_bytes);
                 }
                 let allocatable = self.sources.allocatable();
                 let bounds = source.size_limit.iter().chain(allocatable.get("memory"));

@@ -14,6 +14,7 @@ use kube::Api;
 use node_volumes::Sources;
 
 use crate::events::Kind;
+use crate::hardware;
 use crate::lifecycle::memory::End;
 use crate::pod::PodExt;
 use crate::pods::Pods;
@@ -39,7 +40,8 @@ pub async fn admit(shared: &Shared, pods: &Pods, pod: &Pod) -> Result<Option<End
         Ok(victims) => preempt(shared, pods, &victims).await,
         Err(refusal) => return Ok(Some(refusal)),
     }
-    Ok(None)
+    let granted = Box::pin(hardware::grant::admit(shared, pods, pod)).await;
+    Ok(granted.err().map(|refusal| End::new(refusal.reason(), refusal.to_string())))
 }
 
 /// What this kubelet offers to pods.

@@ -3,7 +3,7 @@
 //! [`run`] looks at what is left of memory, disk and process ids. `thresholds` says what that means, `choice` which
 //! pod goes, one at a time; for disk, garbage goes first. [`Pressure`] is what the Node's status and admission read.
 //!
-//! Not here: `evictionMinimumReclaim`, and notifications of the kernel between two looks; memory that runs out
+//! Not here: notifications of the kernel between two looks; memory that runs out
 //! faster meets the limit of the pods' cgroup.
 
 mod choice;

@@ -114,6 +114,8 @@ pub struct Shortage {
 #[derive(Debug, Default)]
 pub struct History {
     soft_since: BTreeMap<Signal, Duration>,
+    /// The thresholds that called for an eviction in the last look, by their grace periods.
+    reclaiming: BTreeSet<(Signal, Option<Duration>)>,
     last_pressure: BTreeMap<&'static str, Duration>,
 }
 
@@ -128,9 +130,15 @@ impl History {
         let transition = config.eviction_pressure_transition_period.unsigned_abs();
         self.last_pressure.retain(|_, last| now.saturating_sub(*last) < transition);
         let before = std::mem::take(&mut self.soft_since);
+        let reclaiming = std::mem::take(&mut self.reclaiming);
         let mut shortage = None;
         for (&signal, &Level { available, capacity }) in levels {
-            for threshold in config.thresholds(signal, capacity).filter(|one| available < one.least) {
+            let beyond = config.minimum_reclaim(signal, capacity);
+            let is_met = |one: &Threshold| {
+                available < one.least
+                    || (reclaiming.contains(&(signal, one.grace)) && available - one.least < beyond)
+            };
+            for threshold in config.thresholds(signal, capacity).filter(is_met) {
                 self.last_pressure.insert(signal.condition(), now);
                 if let Some(grace) = threshold.grace {
                     let since = before.get(&signal).copied().unwrap_or(now);
@@ -139,6 +147,7 @@ impl History {
                         continue;
                     }
                 }
+                self.reclaiming.insert((signal, threshold.grace));
                 shortage.get_or_insert(Shortage { signal, threshold, available });
             }
         }
@@ -154,6 +163,17 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn evictions_that_have_begun_go_on_to_the_minimum_reclaim() {
+        let config = serde_json::json!({ "evictionMinimumReclaim": { "memory.available": "50Mi" } });
+        let (config, mut history) = (serde_json::from_value(config).unwrap(), History::default());
+        for (mib, evicts) in [(120, false), (99, true), (120, true), (149, true), (150, false), (120, false)]
+        {
+            let levels = [(Signal::Memory, Level { available: mib << 20, capacity: 4 << 30 })].into();
+            assert_eq!(history.observe(&config, &levels, Duration::ZERO).is_some(), evicts, "{mib}");
+        }
+    }
 
     #[test]
     fn soft_thresholds_wait_hard_ones_do_not_and_conditions_linger() {

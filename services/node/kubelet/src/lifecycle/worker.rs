@@ -25,6 +25,7 @@ use super::status::writer::StatusWriter;
 use super::status::{self, Facts};
 use crate::admission;
 use crate::events::Kind;
+use crate::hardware::grant::may_resize;
 use crate::pod::PodExt;
 use crate::pods::Pods;
 use crate::resources::resize::{Allocation, InProgress};
@@ -260,7 +261,11 @@ impl Worker {
             return;
         }
         if !wanted.is_same(&self.allocation) {
-            if let Err(pending) = shared.ledger.resize(document, &admission::allocatable(shared)) {
+            let allowed =
+                may_resize(&self.allocation.applied_to(document), document, &shared.config.machine.pinning);
+            if let Err(pending) =
+                allowed.and_then(|()| shared.ledger.resize(document, &admission::allocatable(shared)))
+            {
                 if waited.as_ref() != Some(&pending) {
                     let message = format!("Pod resize {}: {}", pending.reason, pending.message);
                     shared.events.pod(

@@ -105,6 +105,17 @@ impl Pods {
         }
     }
 
+    /// Whether the scheduler may count the pod's room as free. No, while that is not known.
+    pub fn has_ended(&self, uid: &str) -> bool {
+        let table = self.table.lock();
+        table.workers.get(uid).map_or(table.synced, |worker| {
+            let is_over =
+                matches!(worker.view.borrow().status.phase.as_deref(), Some("Succeeded" | "Failed"));
+            let desired = worker.desired.borrow();
+            is_over || desired.gone || desired.pod.is_terminal()
+        })
+    }
+
     pub fn is_synced(&self) -> bool {
         self.table.lock().synced
     }

@@ -98,6 +98,18 @@ impl Cgroups {
         self.set_limits(&self.pod_path(pod), qos::pod_limits(pod))
     }
 
+    /// Lets the pod use its CPUs without pause.
+    pub fn lift_quota(&self, pod: &Pod) -> io::Result<()> {
+        let (name, none) = if self.is_v2() { ("cpu.max", "max") } else { ("cpu.cfs_quota_us", "-1") };
+        self.set(&self.pod_path(pod), name, none)
+    }
+
+    /// Holds the pod to `bytes` in huge pages of a `size` like `2MB`.
+    pub fn hold_huge_pages(&self, pod: &Pod, size: &str, bytes: u64) -> io::Result<()> {
+        let limit = if self.is_v2() { "max" } else { "limit_in_bytes" };
+        self.set(&self.pod_path(pod), &format!("hugetlb.{size}.{limit}"), bytes)
+    }
+
     /// Raises the limits of the pod's cgroup to the pod's, and lowers none: room for containers of either size.
     pub fn widen(&self, pod: &Pod) -> io::Result<()> {
         let (path, mut limits) = (self.pod_path(pod), qos::pod_limits(pod));

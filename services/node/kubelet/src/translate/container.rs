@@ -79,6 +79,7 @@ pub fn config(start: &Start<'_>) -> Result<ContainerConfig, String> {
             .collect(),
         mounts: mounts::mounts(start, message_path)?,
         devices: mounts::devices(start)?,
+        cdi_devices: Vec::new(),
         labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
         annotations: annotations
             .into_iter()

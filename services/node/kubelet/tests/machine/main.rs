@@ -1,13 +1,15 @@
-//! Volumes, CSI, the kubelet's API, eviction, garbage collection and shutdown, on a real containerd.
+//! Volumes, CSI, pinning, devices, the kubelet's API, eviction, garbage collection and shutdown, on a real containerd.
 //!
 //! The kubelet runs in this process, so that it can be started again with other settings. Its cluster is a real one,
 //! whose Node authorizer and validation judge all that it asks. Everything is in namespaces of the test's own.
 
 mod csi;
 mod driver;
+mod hardware;
 mod pressure;
 mod rig;
 mod server;
+mod vendor;
 mod volumes;
 
 use std::panic::AssertUnwindSafe;
@@ -43,6 +45,10 @@ async fn cases(rig: &mut Rig) {
     );
     server::a_large_log_is_rotated(rig).await;
     csi::a_driver_serves_pods_and_gets_its_volumes_back(rig).await;
+    hardware::a_guaranteed_container_has_its_cpu_to_itself(rig).await;
+    hardware::a_plugins_device_is_one_containers(rig).await;
+    hardware::a_claim_is_prepared_until_its_last_pod_is_gone(rig).await;
+    hardware::huge_pages_are_a_medium(rig).await;
     pressure::a_pod_over_its_storage_limit_is_evicted(rig).await;
     pressure::whoever_causes_a_shortage_is_evicted(rig).await;
     pressure::critical_pods_are_the_last_to_end_at_shutdown(rig).await;

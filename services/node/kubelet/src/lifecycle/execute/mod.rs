@@ -158,12 +158,15 @@ fn has_content(pod: &Pod) -> bool {
 async fn release(worker: &mut Worker, pod: &Arc<Pod>) -> bool {
     let shared = worker.shared.clone();
     let released = async {
+        // A driver that is away must not keep an evicted pod's files on the disk.
+        let unprepared = shared.hardware.drivers.unprepare(pod.uid()).await;
         shared.volumes.release(pod.uid()).await?;
+        unprepared.map_err(std::io::Error::other)?;
         let pod = pod.clone();
         tokio::task::spawn_blocking(move || shared.cgroups.remove(&pod).and_then(|()| shared.weigh_classes()))
             .await?
     };
-    let done = logged(pod, "volumes or cgroup stay for now", released.await);
+    let done = logged(pod, "claims, volumes or cgroup stay for now", released.await);
     let mut memory = worker.memory.lock();
     memory.released = done;
     memory.volumes = VolumesState::Missing;

@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{RETRY_S, trouble};
 use crate::events::Kind;
+use crate::hardware;
 use crate::lifecycle::observed::Observed;
 use crate::lifecycle::worker::Worker;
 use crate::pod::PodExt;
@@ -48,10 +49,17 @@ async fn actuate(worker: &Worker, pod: &Pod, seen: &Observed) -> Result<(), Stri
     let containers: Vec<_> = pod.containers().collect();
     for (_, container) in containers {
         let Some(one) = seen.latest(&container.name).filter(|one| one.is_running()) else { continue };
-        let wanted = qos::container_resources(pod, container, shared.host(pod));
+        let mut wanted = qos::container_resources(pod, container, shared.host(pod));
+        if shared.hardware.has_own_cpus(pod.uid(), &container.name) {
+            wanted.cpu_quota = hardware::NO_QUOTA;
+        }
         has_room(&format!("container \"{}\"", one.name), &one.id, wanted.memory_limit_in_bytes)?;
         shared.cri.update_container_resources(&one.id, wanted).await.map_err(|error| error.message)?;
         worker.memory.lock().given.insert(one.id.clone(), container.resources.clone().unwrap_or_default());
     }
-    cgroups.hold(pod).and_then(|()| shared.weigh_classes()).map_err(|error| error.to_string())
+    cgroups
+        .hold(pod)
+        .and_then(|()| hardware::hold_pod(shared, pod))
+        .and_then(|()| shared.weigh_classes())
+        .map_err(|error| error.to_string())
 }

@@ -24,10 +24,17 @@ pub async fn create(worker: &mut Worker, pod: &Pod, seen: &Observed, attempt: u3
         let message = "Pod sandbox changed, it will be killed and re-created.";
         shared.events.pod(pod, None, Kind::Normal, "SandboxChanged", message);
     }
-    let failure = run(shared, pod, attempt).await.err().map(|cause| {
-        let message = format!("Failed to create pod sandbox: {cause}");
-        shared.events.pod(pod, None, Kind::Warning, "FailedCreatePodSandBox", &message);
-        trouble("FailedCreatePodSandBox", message, shared.config.clock.now(), RETRY_S)
+    let outcome = match Box::pin(shared.hardware.drivers.prepare(pod)).await {
+        Ok(()) => run(shared, pod, attempt)
+            .await
+            .map_err(|cause| ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {cause}"))),
+        Err(cause) => {
+            Err(("FailedPrepareDynamicResources", format!("Failed to prepare dynamic resources: {cause:#}")))
+        }
+    };
+    let failure = outcome.err().map(|(reason, message)| {
+        shared.events.pod(pod, None, Kind::Warning, reason, &message);
+        trouble(reason, message, shared.config.clock.now(), RETRY_S)
     });
     worker.memory.lock().sandbox_trouble = failure;
     true

@@ -15,6 +15,7 @@ use node_volumes::{MountRequest, Mounted, Sources};
 
 use super::{RETRY_S, field, hooks, pull, trouble};
 use crate::events::Kind;
+use crate::hardware;
 use crate::images::{Wanted, volume};
 use crate::lifecycle::observed::{Observed, Sandbox};
 use crate::lifecycle::restart;
@@ -54,7 +55,10 @@ pub async fn start(
             mounted.map_err(|cause| unfit(format!("image volume \"{}\": {cause}", volume.name)))?;
         }
         announce(&shared, pod, seen, sandbox).await.map_err(unfit)?;
-        let config = configure(worker, pod, seen, &container, attempt, &images[0]).await.map_err(unfit)?;
+        let mut config =
+            configure(worker, pod, seen, &container, attempt, &images[0]).await.map_err(unfit)?;
+        let pool = hardware::equip(&shared, pod, &container, &mut config).await;
+        let pool = pool.map_err(|error| unfit(format!("{error:#}")))?;
         let around = super::sandbox::config(&shared, pod, sandbox.attempt).map_err(unfit)?;
         let id = shared.cri.create_container(&sandbox.id, config, around).await;
         let id = id.map_err(|error| ("CreateContainerError", error.message))?;
@@ -62,6 +66,7 @@ pub async fn start(
         worker.memory.lock().created(&id, &container, after);
         shared.cri.start_container(&id).await.map_err(|error| ("RunContainerError", error.message))?;
         tell(Kind::Normal, "Started", "Container started");
+        hardware::started(&shared, pool).await;
         Ok::<_, (&str, String)>(id)
     };
     match started.await {

@@ -1,0 +1,20 @@
+//! Generates the protocols of device plug-ins and DRA drivers.
+
+use std::path::PathBuf;
+
+/// Messages that are part of a checkpoint.
+const KEPT: [&str; 6] = ["Allocation", "Mount", "DeviceFile", "CdiDevice", "dra.v1.Claim", "dra.v1.Device"];
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let protos = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
+    let files = ["deviceplugin/v1beta1/plugin.proto", "dra/v1/plugin.proto"].map(|file| protos.join(file));
+    for file in &files {
+        println!("cargo::rerun-if-changed={}", file.display());
+    }
+    let mut generator = tonic_prost_build::configure().btree_map(".");
+    for message in KEPT {
+        generator = generator.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]");
+    }
+    generator.compile_fds(protox::compile(files, [&protos])?)?;
+    Ok(())
+}

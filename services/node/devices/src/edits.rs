@@ -1,0 +1,219 @@
+//! Writes devices into a container's configuration.
+//!
+//! Devices named by the Container Device Interface (github.com/cncf-tags/container-device-interface, `SPEC.md`) are
+//! the runtime's business. containerd 1.6 would pass over them, so [`resolve_cdi`] does for it what CRI can express:
+//! variables, device files and bind mounts. A device that needs more is refused, never given by half.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use node_runtime::cri::{CdiDevice, ContainerConfig, Device, KeyValue, Mount};
+use node_volumes::host_path::on_this_node;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::proto::plugin::Allocation;
+
+/// Where specifications are; the first that has a device counts.
+pub const CDI_FOLDERS: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
+
+/// Those of machines with many GPUs have some hundred kilobytes.
+const SPEC_BYTES_MAX: u64 = 4 << 20;
+
+/// Adds what a device plug-in answered. The container's own variables and mounts win. `root` is the kubelet's folder.
+pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) {
+    for (key, value) in allocation.envs {
+        if config.envs.iter().all(|own| own.key != key) {
+            config.envs.push(KeyValue { key, value: value.into_bytes() });
+        }
+    }
+    for one in allocation.mounts {
+        if config.mounts.iter().all(|own| own.container_path != one.container_path) {
+            let host_path = on_this_node(root, Path::new(&one.host_path)).display().to_string();
+            config.mounts.push(Mount {
+                container_path: one.container_path,
+                host_path,
+                readonly: one.read_only,
+                ..Mount::default()
+            });
+        }
+    }
+    for one in allocation.devices {
+        add_device(
+            config,
+            Device {
+                container_path: one.container_path,
+                host_path: one.host_path,
+                permissions: one.permissions,
+            },
+        );
+    }
+    config.cdi_devices.extend(allocation.cdi_devices.into_iter().map(|one| CdiDevice { name: one.name }));
+    for (key, value) in allocation.annotations {
+        // The older way to name CDI devices.
+        if key.starts_with("cdi.k8s.io/") {
+            config.cdi_devices.extend(value.split(',').map(|name| CdiDevice { name: name.to_owned() }));
+        } else {
+            config.annotations.entry(key).or_insert(value);
+        }
+    }
+}
+
+/// Whether a containerd of this version reads the CDI devices of a container's configuration.
+pub fn knows_cdi(version: &str) -> bool {
+    let numbers = version.trim_start_matches('v').split(|one: char| !one.is_ascii_digit());
+    numbers.map_while(|number| number.parse::<u32>().ok()).ge([1, 7, 2])
+}
+
+/// Replaces the container's CDI devices by what their specifications in `folders` say.
+pub fn resolve_cdi(folders: &[impl AsRef<Path>], config: &mut ContainerConfig) -> Result<()> {
+    let mut wanted = BTreeSet::from_iter(config.cdi_devices.drain(..).map(|one| one.name));
+    for file in folders.iter().flat_map(fs::read_dir).flatten().flatten() {
+        let Some(Spec { kind, mut devices, container_edits }) = read_spec(&file.path()) else { continue };
+        devices.retain(|device| wanted.remove(&format!("{kind}={}", device.name)));
+        let common = (!devices.is_empty()).then_some(container_edits);
+        for edits in common.into_iter().chain(devices.into_iter().map(|device| device.container_edits)) {
+            edits
+                .apply(config)
+                .with_context(|| format!("CDI devices of {kind} need containerd 1.7.2 or later"))?;
+        }
+    }
+    ensure!(wanted.is_empty(), "unresolvable CDI devices {}", Vec::from_iter(wanted).join(", "));
+    Ok(())
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Spec {
+    kind: String,
+    devices: Vec<SpecDevice>,
+    container_edits: Edits,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct SpecDevice {
+    name: String,
+    container_edits: Edits,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Edits {
+    env: Vec<String>,
+    device_nodes: Vec<DeviceNode>,
+    mounts: Vec<SpecMount>,
+    #[serde(flatten)]
+    others: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct DeviceNode {
+    path: String,
+    host_path: Option<String>,
+    permissions: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct SpecMount {
+    host_path: String,
+    container_path: String,
+    options: Vec<String>,
+}
+
+impl Edits {
+    fn apply(self, config: &mut ContainerConfig) -> Result<()> {
+        if let Some(other) = self.others.keys().next() {
+            bail!("they have {other}");
+        }
+        for (key, value) in self.env.iter().filter_map(|pair| pair.split_once('=')) {
+            config.envs.retain(|own| own.key != key);
+            config.envs.push(KeyValue { key: key.to_owned(), value: value.into() });
+        }
+        for DeviceNode { path, host_path, permissions } in self.device_nodes {
+            let host_path = host_path.unwrap_or_else(|| path.clone());
+            add_device(
+                config,
+                Device {
+                    container_path: path,
+                    host_path,
+                    permissions: permissions.unwrap_or_else(|| "rwm".into()),
+                },
+            );
+        }
+        for SpecMount { host_path, container_path, options } in self.mounts {
+            let has = |option: &str| options.iter().any(|one| one == option);
+            let is_plain =
+                |one: &String| ["bind", "rbind", "ro", "rw", "private", "rprivate"].contains(&one.as_str());
+            ensure!(
+                (has("bind") || has("rbind")) && options.iter().all(is_plain),
+                "{container_path} is not a plain bind mount"
+            );
+            config.mounts.retain(|own| own.container_path != container_path);
+            config.mounts.push(Mount { container_path, host_path, readonly: has("ro"), ..Mount::default() });
+        }
+        Ok(())
+    }
+}
+
+fn add_device(config: &mut ContainerConfig, device: Device) {
+    if config.devices.iter().all(|own| own.container_path != device.container_path) {
+        config.devices.push(device);
+    }
+}
+
+/// One vendor's broken file must not cost another's devices.
+fn read_spec(path: &Path) -> Option<Spec> {
+    path.extension().filter(|ending| *ending == "json" || *ending == "yaml")?;
+    path.metadata().ok().filter(|file| file.is_file() && file.len() <= SPEC_BYTES_MAX)?;
+    let spec = serde_yaml::from_slice(&fs::read(path).ok()?);
+    spec.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "no CDI specification")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cdi_is_left_to_a_runtime_that_has_it() {
+        assert_eq!(
+            ["1.6.20~ds1", "v1.7.1", "1.7.24", "v2.0.0-rc.1", ""].map(knows_cdi),
+            [false, false, true, true, false]
+        );
+    }
+
+    #[test]
+    fn a_device_is_given_whole_or_not_at_all() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("broken.json"), "{").unwrap();
+        for (name, edits, expected) in [
+            ("one", "{env: [A=2, B=3], deviceNodes: [{path: /dev/x}]}", "2 variables, 1 files, []"),
+            ("one", "{mounts: [{containerPath: /b, options: [bind, ro]}]}", "1 variables, 0 files, [true]"),
+            (
+                "one",
+                "{mounts: [{containerPath: /b, options: [bind, noexec]}]}",
+                "/b is not a plain bind mount",
+            ),
+            ("one", "{hooks: [{path: /bin/x}]}", "they have hooks"),
+            ("two", "{}", "unresolvable CDI devices a.com/gpu=one"),
+        ] {
+            let spec = format!(
+                "kind: a.com/gpu\ncontainerEdits: {{env: [A=1]}}\ndevices: [{{name: {name}, containerEdits: {edits}}}]"
+            );
+            fs::write(folder.path().join("a.yaml"), spec).unwrap();
+            let mut config = ContainerConfig {
+                cdi_devices: vec![CdiDevice { name: "a.com/gpu=one".into() }],
+                ..Default::default()
+            };
+            let found = resolve_cdi(&[&folder], &mut config).map(|()| {
+                let read_only = Vec::from_iter(config.mounts.iter().map(|one| one.readonly));
+                format!("{} variables, {} files, {read_only:?}", config.envs.len(), config.devices.len())
+            });
+            assert_eq!(found.unwrap_or_else(|error| error.root_cause().to_string()), expected);
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! CPUs, memory and devices that containers have to themselves. Needs two CPUs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use node_pinning::Ids;
+use serde_json::{Value, json};
+
+use crate::rig::{DEFAULT, NODE, Rig, condition, pod};
+use crate::vendor::{DRIVER, RESOURCE, Vendor};
+
+pub async fn a_guaranteed_container_has_its_cpu_to_itself(rig: &mut Rig) {
+    rig.create_pod("sharing", json!({}), limits(json!({ "memory": "32Mi" }))).await;
+    let all = cpus(rig, "sharing").await;
+    let reserved = Ids::from_iter(all.first().copied());
+    let settings = json!({
+        "cpuManagerPolicy": "static",
+        "reservedSystemCPUs": reserved,
+        "memoryManagerPolicy": "Static",
+        "reservedMemory": [{ "numaNode": 0, "limits": { "memory": "256Mi" } }],
+        "topologyManagerPolicy": "single-numa-node",
+    });
+    rig.restart(settings.clone()).await;
+    let whole = limits(json!({ "cpu": "1", "memory": "32Mi" }));
+    let init = json!({ "name": "init", "image": "roadstead.local/demo:1", "command": ["sh", "-c", ":"], "resources": whole["resources"] });
+    rig.create_pod("pinned", json!({ "initContainers": [init] }), whole).await;
+    let own = cpus(rig, "pinned").await;
+    assert!(own.len() == 1 && own != reserved, "{own}");
+    assert_eq!(cpus(rig, "sharing").await, &all - &own);
+    let pinned = told_to_runc(rig, "pinned").await;
+    assert!(pinned["cpu"]["quota"] == -1 && pinned["cpu"]["mems"].is_string(), "{pinned}");
+    assert_eq!(told_to_runc(rig, "sharing").await["memory"]["limit"], 32 << 20, "other limits stay");
+
+    rig.restart(settings).await;
+    rig.create_pod("later", json!({}), json!({})).await;
+    assert_eq!((cpus(rig, "later").await, cpus(rig, "pinned").await), (&all - &own, own));
+    let mut containers = rig.field(&pod("pinned"), "/spec/containers").await;
+    for list in ["requests", "limits"] {
+        containers[0]["resources"][list]["cpu"] = json!("500m");
+    }
+    rig.patch(&pod("pinned/resize"), json!({ "spec": { "containers": containers } })).await;
+    let refused = async || {
+        condition(&rig.field(&pod("pinned"), "/status").await, "PodResizePending")["reason"] == "Infeasible"
+    };
+    rig.eventually("the resize is refused", refused).await;
+
+    rig.delete_pod("pinned").await;
+    rig.eventually("the pool grows", async || cpus(rig, "later").await == all).await;
+    tokio::join!(rig.delete_pod("sharing"), rig.delete_pod("later"));
+    rig.restart(json!({})).await;
+}
+
+pub async fn a_plugins_device_is_one_containers(rig: &mut Rig) {
+    let (vendor, one) = (Arc::new(Vendor::default()), limits(json!({ RESOURCE: "1" })));
+    let allocatable = "/status/allocatable/example.com~1gpu";
+    vendor.healthy.send_replace("abc");
+    vendor.register(&rig.config.root_dir).await;
+    rig.until(NODE, allocatable, "3").await;
+    vendor.healthy.send_replace("ab");
+    rig.until(NODE, allocatable, "2").await;
+    assert_eq!(rig.field(NODE, "/status/capacity").await[RESOURCE], "3");
+    rig.create_pod("first", json!({}), one.clone()).await;
+    assert_eq!(rig.sh("first", "test -c /dev/gpu-$GPU && echo $GPU /vendor/g*").await, "b /vendor/gpu.sock");
+    assert_eq!(vendor.heard(), "allocate b, start b");
+
+    // The pod comes before the plug-in is back.
+    rig.restart(json!({})).await;
+    rig.until(NODE, allocatable, "0").await;
+    rig.create_pod("second", json!({}), one.clone()).await;
+    vendor.register(&rig.config.root_dir).await;
+    assert_eq!(rig.sh("second", "echo $GPU").await, "a");
+    rig.delete_pod("first").await;
+    rig.create_pod("third", json!({}), one).await;
+    assert_eq!(rig.sh("third", "echo $GPU").await, "b");
+    rig.until(NODE, allocatable, "2").await;
+    vendor.healthy.send_replace("");
+    tokio::join!(rig.until(NODE, allocatable, "0"), rig.delete_pod("second"), rig.delete_pod("third"));
+}
+
+pub async fn a_claim_is_prepared_until_its_last_pod_is_gone(rig: &mut Rig) {
+    let create = async |collection: &str, spec: Value| {
+        rig.create(&format!("/apis/resource.k8s.io/v1/{collection}"), "gpus", json!({ "spec": spec })).await;
+    };
+    let pool = json!({ "name": "n1", "generation": 1, "resourceSliceCount": 1 });
+    let requests =
+        ["left", "right"].map(|name| json!({ "name": name, "exactly": { "deviceClassName": "gpus" } }));
+    create("deviceclasses", json!({})).await;
+    create("resourceslices", json!({ "driver": DRIVER, "nodeName": "n1", "pool": pool, "devices": [{ "name": "a" }, { "name": "b" }] })).await;
+    create("namespaces/default/resourceclaims", json!({ "devices": { "requests": requests } })).await;
+    let schedule = async |name: &str, claim: Value| {
+        let container =
+            json!({ "name": "main", "image": "roadstead.local/demo:1", "resources": { "claims": [claim] } });
+        let spec = json!({ "containers": [container], "resourceClaims": [{ "name": "c", "resourceClaimName": "gpus" }] });
+        rig.create(&format!("{DEFAULT}/pods"), name, json!({ "spec": spec })).await;
+    };
+    schedule("both", json!({ "name": "c" })).await;
+    rig.until_warned("DRA driver gpu.example.com is not registered").await;
+    let vendor = Arc::new(Vendor::default());
+    vendor.serve(&rig.config.root_dir.join("plugins_registry/gpu.sock"));
+    assert_eq!(rig.sh("both", "echo /dev/gpu*").await, "/dev/gpu-left /dev/gpu-right");
+    schedule("half", json!({ "name": "c", "request": "right" })).await;
+    assert_eq!(rig.sh("half", "echo /dev/gpu*").await, "/dev/gpu-right");
+    rig.delete_pod("both").await;
+    assert_eq!(vendor.heard(), "");
+
+    rig.kubelet.stop(Duration::from_secs(30)).await;
+    rig.api.call(Method::DELETE, &pod("half?gracePeriodSeconds=0"), None).await.unwrap();
+    rig.restart(json!({})).await;
+    rig.eventually("the claim is unprepared", async || vendor.heard() == "unprepare gpus").await;
+}
+
+/// With a limit of no pages, since the machine has none to spare.
+pub async fn huge_pages_are_a_medium(rig: &Rig) {
+    let mut container = limits(json!({ "memory": "32Mi", "hugepages-2Mi": "0" }));
+    container["volumeMounts"] = json!([{ "name": "v", "mountPath": "/v" }]);
+    rig.create_pod(
+        "huge",
+        json!({ "volumes": [{ "name": "v", "emptyDir": { "medium": "HugePages" } }] }),
+        container,
+    )
+    .await;
+    let mount = rig.sh("huge", "grep ' /v ' /proc/mounts").await;
+    assert!(mount.contains("hugetlbfs") && mount.contains("pagesize=2M"), "{mount}");
+    rig.delete_pod("huge").await;
+}
+
+fn limits(limits: Value) -> Value {
+    json!({ "resources": { "limits": limits } })
+}
+
+/// Where the kernel lets the container's first process run.
+async fn cpus(rig: &Rig, name: &str) -> Ids {
+    let line = rig.sh(name, "grep Cpus_allowed_list /proc/1/status").await;
+    line.trim_start_matches("Cpus_allowed_list:").parse().unwrap()
+}
+
+/// On a machine of one NUMA node, the kernel's view does not show whether memory was pinned.
+async fn told_to_runc(rig: &Rig, name: &str) -> Value {
+    let id = rig.field(&pod(name), "/status/containerStatuses/0/containerID").await;
+    let mut ctr = tokio::process::Command::new("ctr");
+    ctr.arg("-a").arg(&rig.config.cri_socket).args(["-n", "k8s.io", "containers", "info"]);
+    let info = ctr.arg(id.as_str().unwrap().trim_start_matches("containerd://")).output().await.unwrap();
+    serde_json::from_slice::<Value>(&info.stdout).unwrap()["Spec"]["linux"]["resources"].take()
+}

@@ -1,0 +1,50 @@
+//! The page size of an emptyDir of medium `HugePages` or `HugePages-<size>`.
+
+use std::collections::BTreeSet;
+
+use api_machinery::Quantity;
+use k8s_openapi::api::core::v1::Pod;
+
+/// In bytes. It must be one that the pod asks for, and the medium must name it if there are several.
+pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
+    let bytes = |size: &str| Quantity::parse(size).ok().map(|size| size.value());
+    let sets = pod.spec.iter().flat_map(|spec| {
+        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        containers.flat_map(|one| &one.resources).chain(&spec.resources)
+    });
+    let limits = sets.flat_map(|set| set.limits.iter().flatten());
+    let mut sizes =
+        BTreeSet::from_iter(limits.filter_map(|(name, _)| bytes(name.strip_prefix("hugepages-")?)));
+    sizes.retain(|size| {
+        medium == "HugePages" || medium.strip_prefix("HugePages-").and_then(bytes) == Some(*size)
+    });
+    match Vec::from_iter(sizes)[..] {
+        [size] => Ok(size),
+        [] => Err(format!("medium {medium}: the pod asks for no such huge pages")),
+        _ => Err(format!("medium {medium} cannot be used with huge pages of several sizes")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn the_size_is_one_that_the_pod_asks_for() {
+        let (one, both) =
+            (json!({ "hugepages-2Mi": "2Mi" }), json!({ "hugepages-2Mi": "2Mi", "hugepages-1Gi": "1Gi" }));
+        for (limits, medium, size) in [
+            (&one, "HugePages", Some(2 << 20)),
+            (&one, "HugePages-1Gi", None),
+            (&both, "HugePages", None),
+            (&both, "HugePages-1Gi", Some(1 << 30)),
+        ] {
+            let pod = json!({ "spec": { "containers": [{ "resources": { "limits": limits } }] } });
+            assert_eq!(
+                super::page_size(&serde_json::from_value(pod).unwrap(), medium).ok(),
+                size,
+                "{medium}"
+            );
+        }
+    }
+}
