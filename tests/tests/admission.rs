@@ -30,6 +30,7 @@ fn session(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
     nowhere(kubectl).context("addresses that are not allowed")?;
     policies(kubectl).context("policies")?;
     through_a_node(kubectl, server).context("webhook behind a Service")?;
+    an_api_through_a_node(kubectl, server).context("aggregated API behind a Service")?;
     Ok(())
 }
 
@@ -38,6 +39,10 @@ fn answer(path: &str, review: &Value) -> Value {
     let request = &review["request"];
     let mut response = json!({"uid": request["uid"], "allowed": true});
     match path {
+        "/apis/far.example.com/v1" => {
+            return json!({"kind": "APIResourceList", "groupVersion": "far.example.com/v1", "resources": []});
+        }
+        "/apis/far.example.com/v1/things" => return json!({"from": "beyond the tunnel"}),
         "/validate" if request.pointer("/object/data/bad").is_some() => {
             response["allowed"] = false.into();
             response["status"] = json!({"message": "no bad data here", "code": 403, "reason": "Forbidden"});
@@ -301,4 +306,21 @@ fn through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
     kubectl.ok("delete validatingwebhookconfiguration inside")?;
     kubectl.ok("create configmap c --from-literal=a=b")?;
     Ok(())
+}
+
+/// The same Service as an aggregated API server's.
+fn an_api_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<()> {
+    let node = kubectl
+        .ok("get nodes -o jsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}")?;
+    let (net, _) = node.rsplit_once('.').context("the node has no IPv4 address")?;
+    let relay = format!("nc -ll -p 8443 -e nc {net}.1 {}", server.address.port());
+    kubectl.ok(&format!("run far -l app=relay --image=roadstead.local/demo:1 --command -- {relay}"))?;
+    kubectl.ok("wait pod far --for=condition=Ready --timeout=60s")?;
+    let service = json!({
+        "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1.far.example.com"},
+        "spec": {"group": "far.example.com", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 1,
+            "service": {"namespace": "default", "name": "hook"}, "caBundle": server.ca_base64},
+    });
+    apply(kubectl, &service)?;
+    kubectl.until("get --raw /apis/far.example.com/v1/things", "beyond the tunnel", SOON).map(drop)
 }

@@ -3,9 +3,11 @@
 //! Needs root and Debian's packages (`cargo xtask packages`). The other machine is made of namespaces
 //! (`dev_testkit::Machine`); it uses the command that `roadstead cluster join-command` prints.
 
+mod chaos;
 mod http_proxy;
 mod leave;
 mod stock;
+mod tokens;
 
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
@@ -41,6 +43,9 @@ fn a_second_machine_joins_or_is_told_why_not() -> Result<()> {
     stock::kubeadm_finds_what_it_reads(&fleet, &machine).context("kubeadm")?;
     stock::a_companion_carries_the_tunnel(&fleet, &machine, &command).context("companion")?;
     let again = comes_back(&fleet, &kubectl, &machine, &command).context("stop and start")?;
+    chaos::copies_leave_nothing(&fleet, &machine, &again).context("kubectl cp")?;
+    chaos::nobody_takes_the_whole_tunnel(&kubectl, &machine).context("a greedy client")?;
+    let again = chaos::the_agent_is_killed(&fleet, &machine, &command, again).context("kill -9")?;
     leave::drains_and_cleans(&fleet, &machine, again).context("leave")?;
     leave::without_an_agent(&fleet, &machine, &command).context("second join and leave")
 }
@@ -330,12 +335,15 @@ impl Joined {
         }
     }
 
-    /// As Ctrl-C does.
-    fn stop(self) -> Result<()> {
+    fn pid(&self) -> Result<Pid> {
         // nsenter waits for what it started in another process namespace, and passes nothing on to it.
         let outer = i32::try_from(self.child.id())?;
-        let inner = children_of(outer)?.first().copied().unwrap_or(outer);
-        kill(Pid::from_raw(inner), Signal::SIGINT)?;
+        Ok(Pid::from_raw(children_of(outer)?.first().copied().unwrap_or(outer)))
+    }
+
+    /// As Ctrl-C does.
+    fn stop(self) -> Result<()> {
+        kill(self.pid()?, Signal::SIGINT)?;
         self.ends()
     }
 

@@ -47,7 +47,8 @@ pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &J
     ensure!(kubectl.ok(pod).is_err(), "there is a way to the pod without a tunnel");
     let mut command = machine.command(fleet.binary());
     command.args(["node", "companion", "--cni-bin-dir", "/usr/lib/cni"]);
-    for (option, path) in [("--kubeconfig", "kubelet.conf"), ("--cni-conf-dir", "net.d"), ("--data", "data")]
+    for (option, path) in
+        [("--kubeconfig", "kubelet.conf"), ("--cni-conf-dir", "net.d"), ("--data", "beside")]
     {
         command.arg(option).arg(machine.folder(path));
     }
@@ -58,5 +59,25 @@ pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &J
         ensure!(began.elapsed() < SOON, "the runtime is told of no pod network");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    companion.stop()
+    it_leaves(fleet, machine, companion)
+}
+
+fn it_leaves(fleet: &Fleet, machine: &Machine, companion: Joined) -> Result<()> {
+    for (option, words) in [
+        ("--timeout=1s", "pod default/there has no controller"),
+        ("--no-drain", "node second has left"),
+        ("--no-drain", "no node has joined"),
+    ] {
+        let mut command = machine.command(fleet.binary());
+        let ran = command.args(["node", "leave", option, "--data"]).arg(machine.folder("beside")).output()?;
+        let said = String::from_utf8([ran.stdout, ran.stderr].concat())?;
+        ensure!(said.contains(words), "{option}: {said}");
+    }
+    companion.ends()?;
+    let look = "nft list tables; ip link; ip route show protocol 82; ls $0";
+    let seen = machine.command("sh").args(["-ec", look]).arg(machine.folder("net.d")).output()?.stdout;
+    let seen = String::from_utf8(seen)?;
+    ensure!(seen.contains("veth") && !seen.contains("roadstead") && !seen.contains("10.244."), "{seen}");
+    ensure!(machine.folder("kubelet.conf").exists(), "the kubelet's kubeconfig went too");
+    Ok(())
 }

@@ -434,3 +434,28 @@ async fn a_hundred_thousand_failing_dials_and_a_thousand_copies_leave_nothing() 
     assert!(grown_kib < 4096, "more than 40 bytes a dial");
     assert!(!state.has_changed().unwrap(), "the connection was lost, and any leak with it");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_is_away_is_dialled_rarely_and_at_no_fixed_pace() {
+    let dials = Arc::new(Mutex::new(Vec::new()));
+    let noted = dials.clone();
+    let connect = move || {
+        noted.lock().push(tokio::time::Instant::now());
+        async { Err::<BoxedIo, io::Error>(io::ErrorKind::ConnectionRefused.into()) }
+    };
+    let config = ClientConfig {
+        authority: "server.test".to_owned(),
+        instance: "a".to_owned(),
+        version: "test".to_owned(),
+    };
+    let client = TunnelClient::new(config, connect, |_| true);
+    assert!(
+        tokio::time::timeout(Duration::from_secs(3600), client.run(CancellationToken::new())).await.is_err()
+    );
+    let waits_s = Vec::from_iter(dials.lock().windows(2).map(|two| (two[1] - two[0]).as_secs()));
+    let late = std::collections::BTreeSet::from_iter(&waits_s[10..]);
+    assert!(
+        waits_s[0] == 0 && late.len() > 10 && late.iter().all(|wait| (2..=20).contains(*wait)),
+        "{waits_s:?}"
+    );
+}

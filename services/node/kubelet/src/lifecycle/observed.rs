@@ -210,9 +210,10 @@ async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
 
 /// The kubelet that asked for its start went away before there was a process: no failure of the container's.
 fn was_interrupted(status: &ContainerStatus) -> bool {
-    status.reason == "StartError"
-        && status.message.contains("context canceled")
-        && !status.message.starts_with("failed to start")
+    let says = |words| status.message.contains(words);
+    // A call that is cancelled while the shim starts kills that, and reports nothing but the signal.
+    let cancelled = says("context canceled") || (says("failed to start shim") && says("signal: killed"));
+    status.reason == "StartError" && cancelled && !status.message.starts_with("failed to start")
 }
 
 /// The termination message: the file that the container wrote, or the end of its log if it may stand in.
@@ -250,4 +251,26 @@ async fn read_message(path: String) -> String {
 /// CRI's nanoseconds since 1970, cut to whole seconds, which is all that the API can say.
 pub fn moment(ns: i64) -> Timestamp {
     Timestamp::from_second(ns.div_euclid(1_000_000_000)).unwrap_or(Timestamp::UNIX_EPOCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_was_interrupted_only_if_no_process_can_have_run() {
+        for (message, interrupted) in [
+            ("failed to create containerd task: context canceled", true),
+            ("failed to create containerd task: failed to start shim: start failed: : signal: killed", true),
+            ("failed to create containerd task: runc create failed: signal: killed", false),
+            ("failed to start containerd task: context canceled", false),
+        ] {
+            let status = ContainerStatus {
+                reason: "StartError".into(),
+                message: message.into(),
+                ..Default::default()
+            };
+            assert_eq!(was_interrupted(&status), interrupted, "{message}");
+        }
+    }
 }

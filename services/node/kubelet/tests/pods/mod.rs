@@ -9,6 +9,7 @@ mod node;
 mod probes;
 mod resources;
 mod security;
+mod surroundings;
 mod survival;
 
 use futures::FutureExt;
@@ -32,6 +33,9 @@ fn pods_get_what_they_ask_for() {
             resources::containers_are_resized_in_place(node).boxed_local(),
             resources::a_pod_shares_its_own_limits(node).boxed_local(),
             images::a_private_image_is_for_those_with_its_secret(node).boxed_local(),
+            surroundings::a_pod_is_told_how_to_resolve(node).boxed_local(),
+            surroundings::a_host_path_is_waited_for_until_it_has_its_type(node).boxed_local(),
+            surroundings::a_container_over_its_memory_is_said_to_be(node).boxed_local(),
             images::an_image_is_a_volume(node).boxed_local(),
         ])
         .await;

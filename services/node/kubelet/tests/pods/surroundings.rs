@@ -1,0 +1,53 @@
+//! What a container meets on its node: resolver settings, the machine's paths, and the end of its memory.
+
+use serde_json::json;
+
+use super::node::{Node, container, eventually, idle};
+
+pub async fn a_pod_is_told_how_to_resolve(node: &Node) {
+    let own = json!({ "nameservers": ["192.0.2.53"], "searches": ["own.test"], "options": [{ "name": "ndots", "value": "2" }] });
+    for (name, spec, lines) in [
+        (
+            "dns-cluster",
+            json!({ "dnsPolicy": "ClusterFirst" }),
+            [" svc.cluster.local cluster.local", "ndots:5"],
+        ),
+        (
+            "dns-own",
+            json!({ "dnsPolicy": "None", "dnsConfig": own }),
+            ["search own.test nameserver 192.0.2.53", "ndots:2"],
+        ),
+    ] {
+        node.run(name, idle(json!({}), spec)).await;
+        let file = node.exec(name, "cat /etc/resolv.conf").await;
+        assert!(lines.iter().all(|line| file.contains(line)), "{name}: {file}");
+    }
+}
+
+pub async fn a_host_path_is_waited_for_until_it_has_its_type(node: &Node) {
+    node.shell("mkdir typed");
+    let paths = [("made", "FileOrCreate"), ("typed", "File")];
+    let volumes = paths.map(
+        |(name, kind)| json!({ "name": name, "hostPath": { "path": node.folder.join(name), "type": kind } }),
+    );
+    let mounts = paths.map(|(name, _)| json!({ "name": name, "mountPath": format!("/{name}") }));
+    node.create("typed", idle(json!({ "volumeMounts": mounts }), json!({ "volumes": volumes }))).await;
+    eventually("the folder is refused", async || node.api.has_event("typed is not a file").await).await;
+    node.shell("rmdir typed; echo now > typed");
+    node.ready("typed").await;
+    assert_eq!(node.exec("typed", "cat /made /typed").await, "now");
+}
+
+pub async fn a_container_over_its_memory_is_said_to_be(node: &Node) {
+    let limits = json!({ "resources": { "limits": { "memory": "32Mi" } } });
+    // The runtime hears of the kill apart from the end, and only while it watches a living container.
+    let main = container(
+        "main",
+        "sleep 2; dd if=/dev/zero of=/dev/null bs=200M count=1; code=$?; sleep 2; exit $code",
+        limits,
+    );
+    node.create("greedy", json!({ "restartPolicy": "Never", "containers": [main] })).await;
+    let pod = node.shows("greedy", "/phase", "Failed").await;
+    let end = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+    assert!(end["reason"] == "OOMKilled" && end["exitCode"] == 137, "{end}");
+}

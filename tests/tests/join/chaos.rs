@@ -1,0 +1,176 @@
+//! The agent as a real process: killed while pods start and stop, worn by `kubectl cp`, and pressed by a pod.
+//!
+//! `ROADSTEAD_KILL_ROUNDS=20` and `ROADSTEAD_COPIES=1000` make a search of what is a sample otherwise.
+
+use std::io::Read;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{Fleet, Kubectl, Machine};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+
+use crate::{JoinCommand, Joined, SOON};
+
+/// Between the beginnings of a round's pods, so that one blow finds each in another phase.
+const STAGGER: Duration = Duration::from_millis(120);
+const PODS_PER_ROUND: usize = 3;
+
+/// Each round starts pods and deletes those of the round before. The pod `there` stands by.
+pub fn the_agent_is_killed(
+    fleet: &Fleet,
+    machine: &Machine,
+    join: &JoinCommand,
+    mut agent: Joined,
+) -> Result<Joined> {
+    let kubectl = fleet.kubectl();
+    let bystander = || kubectl.ok("get pod there -o jsonpath={..containerID}{..restartCount}{..podIP}");
+    let (before, held_before) = (bystander()?, held(machine)?);
+    for round in 0..setting("ROADSTEAD_KILL_ROUNDS", 3)? {
+        for at in 0..PODS_PER_ROUND {
+            std::thread::sleep(STAGGER);
+            kubectl.ok(&format!("delete pods -l victim={at} --wait=false"))?;
+            kubectl.ok_with(&["create", "--validate=false", "-f", "-"], &victim(round, at).to_string())?;
+        }
+        std::thread::sleep(Duration::from_millis(round * 170 % 700));
+        kill(agent.pid()?, Signal::SIGKILL)?;
+        agent.child.wait()?;
+        let log = machine.folder("log-killed");
+        agent = Joined::start(join.on(machine, fleet.binary(), &machine.folder("data"), &[]), &log)?;
+        settles(|| victims_run(&kubectl)).with_context(|| {
+            format!("round {round}:\n{}", std::fs::read_to_string(&log).unwrap_or_default())
+        })?;
+        for at in 0..PODS_PER_ROUND {
+            kubectl.until(
+                &format!("exec victim-{round}-{at} -c main -- cat /work/steps"),
+                "init\nmain\n",
+                SOON,
+            )?;
+        }
+    }
+    kubectl.ok("delete pods -l victim --timeout=60s")?;
+    settles(|| {
+        let now = held(machine)?;
+        ensure!(now == held_before, "the machine held\n{held_before}and holds\n{now}");
+        Ok(())
+    })?;
+    ensure!(bystander()? == before, "a pod that stood by was touched");
+    Ok(agent)
+}
+
+/// In the agent and in the cell, which are the tunnel's two ends.
+pub fn copies_leave_nothing(fleet: &Fleet, machine: &Machine, agent: &Joined) -> Result<()> {
+    /// Less than the copies of the shortest run carry, and 16 KiB for each of a thousand.
+    const GROWTH_KIB: u64 = 16 << 10;
+    const SPARE_DESCRIPTORS: usize = 4;
+    let (kubectl, sent, back) = (fleet.kubectl(), machine.folder("sent"), machine.folder("back"));
+    let copy = |copies: u64| {
+        for round in 0..copies / 2 {
+            let bytes = round.to_be_bytes().repeat(1 << 17);
+            std::fs::write(&sent, &bytes)?;
+            kubectl.ok(&format!("cp {} there:/dev/shm/copy", sent.display()))?;
+            kubectl.ok(&format!("cp there:/dev/shm/copy {}", back.display()))?;
+            ensure!(std::fs::read(&back)? == bytes, "copy {round} differs");
+        }
+        Ok(())
+    };
+    let cell = Pid::from_raw(*fleet.children("cell")?.first().context("no cell")?);
+    copy(6)?;
+    let ends = [("agent", agent.pid()?), ("cell", cell)].map(|(name, pid)| (name, pid, usage(pid)));
+    copy(setting("ROADSTEAD_COPIES", 20)?)?;
+    for (name, pid, before) in ends {
+        let before = before?;
+        settles(|| {
+            let now = usage(pid)?;
+            let told = format!("the {name}'s descriptors and KiB went from {before:?} to {now:?}");
+            ensure!(now.0 <= before.0 + SPARE_DESCRIPTORS && now.1 <= before.1 + GROWTH_KIB, told);
+            eprintln!("{told}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// The machine itself opens more connections to the Service `kubernetes` than there are, and a pod still gets one.
+pub fn nobody_takes_the_whole_tunnel(kubectl: &Kubectl, machine: &Machine) -> Result<()> {
+    let script = "for _ in {1..450}; do exec {one}<>/dev/tcp/10.96.0.1/443; done; echo; read";
+    let mut greedy =
+        machine.command("bash").args(["-ec", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    greedy.stdout.take().context("no output")?.read_exact(&mut [0])?;
+    // One that is refused ends at once; one that is carried waits for a word of TLS.
+    let script = "timeout 2 nc 10.96.0.1 443 -e cat; echo $?";
+    let said = kubectl.ok_with(&["exec", "there", "--", "sh", "-c", script], "")?;
+    greedy.wait()?;
+    ensure!(said.trim() == "143", "the pod's connection ended by itself: {said}");
+    Ok(())
+}
+
+/// None was restarted, unless the blow fell while its process was being let go: that may have run, and so counts.
+fn victims_run(kubectl: &Kubectl) -> Result<()> {
+    let list: Value = serde_json::from_str(&kubectl.ok("get pods -l victim -o json")?)?;
+    let pods = list["items"].as_array().context("no list")?;
+    ensure!(pods.len() == PODS_PER_ROUND, "{}", kubectl.ok("get pods")?);
+    for pod in pods {
+        for status in ["initContainerStatuses", "containerStatuses"].map(|list| &pod["status"][list][0]) {
+            let last = status["lastState"]["terminated"]["message"].as_str().unwrap_or_default();
+            let restarts = u64::from(last.starts_with("failed to start containerd task"));
+            ensure!(status["ready"] == true && status["restartCount"] == restarts, "{}", pod["status"]);
+        }
+    }
+    Ok(())
+}
+
+fn victim(round: u64, at: usize) -> Value {
+    let container = |name: &str, then: &str| {
+        json!({
+            "name": name, "image": "roadstead.local/demo:1",
+            "command": ["sh", "-c", format!("echo {name} >> /work/steps; {then}")],
+            "volumeMounts": [{"name": "work", "mountPath": "/work"}],
+        })
+    };
+    json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": format!("victim-{round}-{at}"), "labels": {"victim": at.to_string()}},
+        "spec": {
+            "nodeName": "second", "terminationGracePeriodSeconds": 1,
+            "initContainers": [container("init", "true")], "containers": [container("main", "exec sleep 4242")],
+            "volumes": [{"name": "work", "emptyDir": {"medium": "Memory"}}],
+        },
+    })
+}
+
+/// All of the machine that pods take: processes, links, addresses, mounts and folders.
+fn held(machine: &Machine) -> Result<String> {
+    let script = r#"
+        grep -hE '\((pause|sleep|containerd|containerd-shim|runc.*)\) [^Z]' /proc/[0-9]*/stat | cut -d' ' -f2 | sort
+        ip -o link | cut -d' ' -f2
+        cut -d' ' -f2 /proc/mounts | grep -e "$0" -e ^/run/
+        ls "$0/kubelet/pods" "$0/cni/state/roadstead"
+    "#;
+    Ok(String::from_utf8(
+        machine.command("sh").args(["-c", script]).arg(machine.folder("data")).output()?.stdout,
+    )?)
+}
+
+/// Open descriptors, and KiB of memory that no file backs.
+fn usage(pid: Pid) -> Result<(usize, u64)> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let memory = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
+    Ok((std::fs::read_dir(format!("/proc/{pid}/fd"))?.count(), memory.context("no RssAnon")?.parse()?))
+}
+
+fn settles(check: impl Fn() -> Result<()>) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        match check() {
+            Err(_) if began.elapsed() < SOON => std::thread::sleep(Duration::from_millis(500)),
+            result => return result,
+        }
+    }
+}
+
+fn setting(name: &str, default: u64) -> Result<u64> {
+    std::env::var(name).map_or(Ok(default), |given| given.parse().with_context(|| format!("{name}={given}")))
+}
