@@ -296,7 +296,7 @@ fn kubelet_config(
     identity: watch::Receiver<Option<base_net::pki::Issued>>,
 ) -> node_kubelet::Config {
     let capacity = match &config.capacity {
-        None => Capacity::of_this_machine(),
+        None => Capacity::of_this_machine(&config.data_dir),
         Some(given) => Capacity {
             cpu_millis: given.cpu_millis,
             memory_bytes: given.memory_bytes,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base_clock::SharedClock;
@@ -54,14 +54,14 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// All of this machine, as `/proc` and the file system of `/` say.
-    pub fn of_this_machine() -> Capacity {
+    /// All of this machine, as `/proc` and the file system of `data_dir` say.
+    pub fn of_this_machine(data_dir: &Path) -> Capacity {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u64);
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let kib = meminfo
             .lines()
             .find_map(|line| line.strip_prefix("MemTotal:")?.trim().split(' ').next()?.parse().ok());
-        let disk = nix::sys::statvfs::statvfs("/").map(|fs| fs.blocks() * fs.fragment_size());
+        let disk = nix::sys::statvfs::statvfs(data_dir).map(|fs| fs.blocks() * fs.fragment_size());
         Capacity {
             cpu_millis: cpus * 1000,
             memory_bytes: kib.unwrap_or(1 << 20_u64) * 1024,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{
-    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeSpec,
-    NodeStatus, NodeSystemInfo,
+    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
@@ -279,8 +279,24 @@ async fn look(shared: &Shared, kubelet_port: u16, now: Timestamp) -> NodeStatus 
             system_uuid: machine.id.clone(),
         }),
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).to_vec()),
+        features: Some(NodeFeatures {
+            supplemental_groups_policy: Some(shared.runtime.supplemental_groups_policy),
+        }),
+        runtime_handlers: Some(runtime_handlers(&shared.runtime)),
         ..NodeStatus::default()
     }
+}
+
+fn runtime_handlers(runtime: &node_runtime::Features) -> Vec<NodeRuntimeHandler> {
+    let told = |name: &String| NodeRuntimeHandler {
+        name: Some(name.clone()),
+        features: Some(NodeRuntimeHandlerFeatures {
+            // The kubelet makes these itself, whatever the handler.
+            recursive_read_only_mounts: Some(true),
+            user_namespaces: Some(runtime.user_namespaces.contains(name)),
+        }),
+    };
+    runtime.handlers.iter().map(told).collect()
 }
 
 /// Of the features that upstream's `component-helpers/nodedeclaredfeatures` has names for, those that this kubelet

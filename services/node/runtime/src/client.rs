@@ -50,6 +50,8 @@ impl CriError {
 /// What a runtime can do. One that is too old to say can do none of it, and would pass over being asked to.
 #[derive(Debug, Clone, Default)]
 pub struct Features {
+    /// The names of its handlers, in order.
+    pub handlers: Vec<String>,
     /// The handlers that can give a pod a user namespace; the default one has the empty name.
     pub user_namespaces: Vec<String>,
     /// It honours `supplementalGroupsPolicy: Strict`.
@@ -126,7 +128,10 @@ impl Cri {
         // containerd names the folder after the plug-in: `io.containerd.snapshotter.v1.overlayfs`.
         let images =
             self.image_fs_info().await?.into_iter().find_map(|usage| usage.fs_id).unwrap_or_default();
+        let mut handlers: Vec<String> = status.runtime_handlers.iter().map(|one| one.name.clone()).collect();
+        handlers.sort();
         Ok(Features {
+            handlers,
             user_namespaces: status.runtime_handlers.into_iter().filter(able).map(|one| one.name).collect(),
             supplemental_groups_policy: status.features.is_some_and(|has| has.supplemental_groups_policy),
             snapshotter: images.mountpoint.rsplit('.').next().unwrap_or_default().to_owned(),

@@ -3,8 +3,6 @@
 //! The scheduler has usually seen to that, but pods are also bound by hand, and two schedulers may race. A pod is
 //! judged once, before its first start; one that is refused has Failed for good. [`rules`] judges the pod by itself,
 //! the [`ledger`] beside the node's other pods.
-//!
-//! Not here: NoExecute taints, for which the control plane deletes the pod.
 
 pub mod ledger;
 pub mod rules;
@@ -26,7 +24,10 @@ pub async fn admit(shared: &Shared, pods: &Pods, pod: &Pod) -> Result<Option<End
     if let Some(refusal) = shared.pressure.borrow().refusal(pod) {
         return Ok(Some(refusal));
     }
-    let node = match rules::needs_node(pod) {
+    // The watched Node spares most pods a request, but may be behind, and a refusal is for good.
+    let seems_tainted =
+        shared.cluster.node().borrow().as_ref().is_some_and(|node| rules::is_driven_off(pod, node));
+    let node = match seems_tainted || rules::needs_node(pod) {
         true => Some(Api::<Node>::all(shared.config.client.clone()).get(&shared.config.node_name).await?),
         false => None,
     };

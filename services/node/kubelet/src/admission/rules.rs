@@ -38,6 +38,11 @@ pub fn needs_node(pod: &Pod) -> bool {
         && (pod.spec().is_some_and(selects) || pod_requests(pod).keys().any(|name| name.contains('/')))
 }
 
+/// Whether the Node has a NoExecute taint that the pod does not tolerate. Static pods need no toleration.
+pub fn is_driven_off(pod: &Pod, node: &Node) -> bool {
+    !pod.is_static() && !admits(&PodInfo::of(pod), &NodeInfo::of(node)).may_stay
+}
+
 /// Why the pod cannot run here, if so.
 pub fn refusal(pod: &Pod, node: Option<&Node>, settings: &PodSettings, runtime: &Features) -> Option<End> {
     let spec = pod.spec()?;
@@ -50,6 +55,10 @@ pub fn refusal(pod: &Pod, node: Option<&Node>, settings: &PodSettings, runtime: 
     if node.is_some_and(|node| !admits(&PodInfo::of(pod), &NodeInfo::of(node)).selected) {
         let message = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
         return Some(End::new("NodeAffinity", message));
+    }
+    if node.is_some_and(|node| is_driven_off(pod, node)) {
+        let message = "Predicate TaintToleration failed: node(s) had taints that the pod didn't tolerate";
+        return Some(End::new("TaintToleration", message));
     }
     let security = spec.security_context.as_ref()?;
     if security.supplemental_groups_policy.as_deref() == Some("Strict") && !runtime.supplemental_groups_policy
@@ -83,6 +92,19 @@ fn forbidden(sysctl: &str, spec: &PodSpec, allowed: &[String]) -> Option<&'stati
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn only_no_execute_taints_need_tolerating() {
+        for (effect, tolerated, reason) in
+            [("NoExecute", "other", "TaintToleration"), ("NoExecute", "gpu", ""), ("NoSchedule", "other", "")]
+        {
+            let node = json!({ "spec": { "taints": [{ "key": "gpu", "effect": effect }] } });
+            let pod = json!({ "spec": { "tolerations": [{ "key": tolerated, "operator": "Exists" }] } });
+            let (node, pod) = (serde_json::from_value(node).unwrap(), serde_json::from_value(pod).unwrap());
+            let found = refusal(&pod, Some(&node), &PodSettings::default(), &Features::default());
+            assert_eq!(found.map(|end| end.reason).unwrap_or_default(), reason, "{effect} {tolerated}");
+        }
+    }
 
     #[test]
     fn a_node_refuses_what_it_cannot_keep_its_word_on() {

@@ -13,7 +13,8 @@ use crate::resources::amounts::{Amounts, limits, pod_level, pod_requests};
 /// its neighbours would offer the same.
 pub fn offered(capacity: &Capacity) -> Vec<HugePages> {
     let mut sizes = HugePages::read(Path::new("/sys/kernel/mm/hugepages"));
-    sizes.retain(|size| size.bytes > 0 && capacity.memory_bytes >= Capacity::of_this_machine().memory_bytes);
+    let machine = Capacity::of_this_machine(Path::new("/"));
+    sizes.retain(|size| size.bytes > 0 && capacity.memory_bytes >= machine.memory_bytes);
     sizes
 }
 

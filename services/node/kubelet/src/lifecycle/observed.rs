@@ -8,6 +8,7 @@ use std::io::Read;
 use std::path::Path;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::LinuxContainerUser;
 use node_runtime::cri::{ContainerState, ContainerStatus, PodSandboxState};
 use node_runtime::{Cri, CriError};
 
@@ -60,6 +61,8 @@ pub struct Seen {
     pub mark: String,
     pub image: String,
     pub image_ref: String,
+    /// Who it was started as (KEP-3619); containerd says so from 2.0.
+    pub user: Option<LinuxContainerUser>,
     pub created_ns: i64,
     pub state: State,
 }
@@ -202,6 +205,11 @@ async fn seen(sandbox: &str, status: ContainerStatus, logs: &Path) -> Seen {
         mark: note(label::HASH),
         image: status.image.clone().map(|image| image.image).unwrap_or_default(),
         image_ref: status.image_ref.clone(),
+        user: status.user.and_then(|user| user.linux).map(|user| LinuxContainerUser {
+            uid: user.uid,
+            gid: user.gid,
+            supplemental_groups: Some(user.supplemental_groups).filter(|groups| !groups.is_empty()),
+        }),
         created_ns: status.created_at,
         state,
         id: status.id,

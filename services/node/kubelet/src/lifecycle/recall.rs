@@ -92,6 +92,7 @@ fn ended(one: &ContainerStatus, now: Timestamp) -> Option<Seen> {
         mark: String::new(),
         image: one.image.clone(),
         image_ref: one.image_id.clone(),
+        user: None,
         created_ns: 0,
         state: State::Exited(exit),
     })

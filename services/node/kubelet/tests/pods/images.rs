@@ -50,7 +50,7 @@ pub async fn an_image_is_a_volume(node: &Node) {
     assert_eq!(node.exec("reader", script).await, "3 3 read-only");
 
     let list = format!(
-        "ctr -a containerd.sock -n k8s.io snapshots --snapshotter {snapshotter} info reader-data || true"
+        "ctr -a $PWD/containerd.sock -n k8s.io snapshots --snapshotter {snapshotter} info reader-data || true"
     );
     assert!(node.shell(&list).contains("View"));
     node.begin_deletion("reader", 0).await;

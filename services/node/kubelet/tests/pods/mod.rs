@@ -30,6 +30,8 @@ fn pods_get_what_they_ask_for() {
             security::a_privileged_pod_has_the_machine(node).boxed_local(),
             security::the_node_opens_no_device_or_pipe_for_a_pod(node).boxed_local(),
             security::what_cannot_be_kept_is_refused(node).boxed_local(),
+            security::a_pod_has_users_of_its_own_or_does_not_start(node).boxed_local(),
+            security::strict_groups_are_reported_or_refused(node).boxed_local(),
             resources::containers_are_resized_in_place(node).boxed_local(),
             resources::a_pod_shares_its_own_limits(node).boxed_local(),
             images::a_private_image_is_for_those_with_its_secret(node).boxed_local(),

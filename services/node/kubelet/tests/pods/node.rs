@@ -91,6 +91,7 @@ impl Node {
         config.cgroup_root = format!("/roadstead-test-{:08x}", rand::random::<u32>());
         config.capacity.cpu_millis = 10_000;
         config.capacity.memory_bytes = 4 << 30;
+        config.pods.swap_behavior = serde_json::from_value(json!("LimitedSwap")).unwrap();
         config.pods.pod_pids_limit = Some(500);
         let cri = Cri::connect(&config.cri_socket).unwrap();
         let node = Node { folder, api, cri, clock, config, kubelet: Mutex::default() };

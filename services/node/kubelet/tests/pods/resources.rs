@@ -60,6 +60,16 @@ pub async fn a_pod_shares_its_own_limits(node: &Node) {
     assert_eq!(found(), [(700, 64), (750, 80)]);
 
     assert_eq!(figure(node, "burstable/podwhole", "pids.max", "pids.max"), 500);
+    if node_kubelet::Cgroups::detect("/").unwrap().is_v2() {
+        // A 64th of the node's memory earns a 64th of its swap, in whole pages; no request earns none.
+        node.run("swapping", idle(json!({ "resources": { "requests": { "memory": "64Mi" } } }), json!({})))
+            .await;
+        let all_kib: i64 = node.shell("awk '/SwapTotal/ { print $2 }' /proc/meminfo").parse().unwrap();
+        for (name, kib) in [("swapping", all_kib / 64), ("whole", 0)] {
+            let bytes: i64 = node.exec(name, "cat /sys/fs/cgroup/memory.swap.max").await.parse().unwrap();
+            assert_eq!(bytes >> 16, kib >> 6, "{name}");
+        }
+    }
     // Where the agent cannot lower a score, its own is the least.
     let least: i32 = node.shell("cat /proc/self/oom_score_adj").parse().unwrap();
     assert_eq!(node.exec("whole", "cat /proc/1/oom_score_adj").await, least.max(990).to_string());

@@ -89,6 +89,9 @@ pub async fn what_cannot_be_kept_is_refused(node: &Node) {
         node.begin_deletion(name, 30).await;
         node.gone(name).await;
     }
+}
+
+pub async fn a_pod_has_users_of_its_own_or_does_not_start(node: &Node) {
     if node.cri.features().await.unwrap().user_namespaces.is_empty() {
         node.create("own-users", idle(json!({}), json!({ "hostUsers": false }))).await;
         eventually("hostUsers is refused", async || {
@@ -96,5 +99,39 @@ pub async fn what_cannot_be_kept_is_refused(node: &Node) {
         })
         .await;
         node.shows("own-users", "/phase", "Pending").await;
+        return;
     }
+    let name = json!([{ "path": "name", "mode": 0o400, "fieldRef": { "fieldPath": "metadata.name" } }]);
+    let volumes =
+        json!([{ "name": "empty", "emptyDir": {} }, { "name": "facts", "downwardAPI": { "items": name } }]);
+    let mounts =
+        json!([{ "name": "empty", "mountPath": "/empty" }, { "name": "facts", "mountPath": "/facts" }]);
+    let own = json!({ "volumeMounts": mounts, "securityContext": { "procMount": "Unmasked" } });
+    node.run("own-users", idle(own, json!({ "hostUsers": false, "volumes": volumes }))).await;
+    for (script, expected) in [
+        ("cat /proc/self/uid_map", "0 65536 65536"),
+        ("touch /empty/a && stat -c %u /empty /empty/a; cat /facts/name", "0 0 own-users"),
+        ("grep -q ' /proc/sys ' /proc/mounts || echo unmasked", "unmasked"),
+    ] {
+        assert_eq!(node.exec("own-users", script).await, expected, "{script}");
+    }
+    let told = node.api.get("/api/v1/nodes/n1").await.unwrap();
+    assert_eq!(told["status"]["runtimeHandlers"][0]["features"]["userNamespaces"], true);
+}
+
+pub async fn strict_groups_are_reported_or_refused(node: &Node) {
+    let context = json!({ "runAsUser": 7, "runAsGroup": 8, "supplementalGroups": [9], "supplementalGroupsPolicy": "Strict" });
+    node.create("strict", idle(json!({}), json!({ "securityContext": context }))).await;
+    let is_able = node.cri.features().await.unwrap().supplemental_groups_policy;
+    if is_able {
+        let user = &node.ready("strict").await["status"]["containerStatuses"][0]["user"];
+        assert_eq!(user["linux"], json!({ "uid": 7, "gid": 8, "supplementalGroups": [8, 9] }));
+    } else {
+        node.shows("strict", "/reason", "SupplementalGroupsPolicyNotSupported").await;
+    }
+    eventually("the Node says which", async || {
+        let told = node.api.get("/api/v1/nodes/n1").await.unwrap_or_default();
+        told["status"]["features"]["supplementalGroupsPolicy"] == is_able
+    })
+    .await;
 }

@@ -99,7 +99,7 @@ async fn the_runtime_loses_a_task(node: &Node) {
         .as_str()
         .unwrap()
         .replace("containerd://", "");
-    node.shell(&format!("ctr -a containerd.sock -n k8s.io tasks start --detach --null-io {id}"));
+    node.shell(&format!("ctr -a $PWD/containerd.sock -n k8s.io tasks start --detach --null-io {id}"));
     eventually("its container is removed", async || node.cri.remove_container(&id).await.is_ok()).await;
     remove(node, "lossy").await;
 }
@@ -205,7 +205,10 @@ async fn a_sandbox_dies(node: &Node) {
         .await;
     let address = node.folder.join("cni/addresses/pods").join(old["status"]["podIP"].as_str().unwrap());
     assert!(address.exists());
-    node.shell(&format!("ctr -a containerd.sock -n k8s.io tasks kill -s KILL {}", sandboxes.unwrap()[0].id));
+    node.shell(&format!(
+        "ctr -a $PWD/containerd.sock -n k8s.io tasks kill -s KILL {}",
+        sandboxes.unwrap()[0].id
+    ));
     node.notes("homeless", "init up term init up").await;
     let new = node.shows("homeless", "/containerStatuses/0/restartCount", 1).await;
     assert_eq!(new["status"]["podIPs"], json!([{ "ip": new["status"]["podIP"] }]));

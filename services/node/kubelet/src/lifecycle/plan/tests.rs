@@ -69,6 +69,7 @@ impl World {
                 mark: mark(&container),
                 image: "i".into(),
                 image_ref: "sha256:1".into(),
+                user: None,
                 created_ns,
                 state,
             },

@@ -9,7 +9,8 @@ pub mod writer;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
-    ContainerStatus, HostIP, Pod, PodIP, PodStatus, ResourceRequirements, VolumeMount, VolumeMountStatus,
+    ContainerStatus, ContainerUser, HostIP, Pod, PodIP, PodStatus, ResourceRequirements, VolumeMount,
+    VolumeMountStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -191,6 +192,7 @@ impl Sides<'_> {
             ),
             started: Some(if role == Role::Init { latest.is_some_and(Seen::is_running) } else { started }),
             state: Some(state),
+            user: latest.and_then(|one| one.user.clone()).map(|user| ContainerUser { linux: Some(user) }),
             volume_mounts: container
                 .volume_mounts
                 .as_ref()

@@ -44,6 +44,7 @@ impl Case {
                 mark: mark(&container),
                 image: "roadstead.local/demo:1".into(),
                 image_ref: "sha256:1".into(),
+                user: None,
                 created_ns: 10,
                 state,
             },
