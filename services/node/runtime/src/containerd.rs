@@ -208,6 +208,11 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
 [plugins."io.containerd.internal.v1.opt"]
   path = {opt}
 
+# From 2.0 images come through this service, which by itself unpacks for overlayfs only.
+[[plugins."io.containerd.transfer.v1.local".unpack_config]]
+  platform = "linux/{architecture}"
+  snapshotter = "{snapshotter}"
+
 # On by default from 2.0, when it would take the socket of the machine's own containerd.
 [plugins."io.containerd.nri.v1.nri"]
   disable = true
@@ -245,6 +250,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
         state = quoted(&config.state),
         socket = quoted(&config.socket),
         opt = quoted(&config.root.join("opt")),
+        architecture = crate::images::architecture(),
         handlers = handlers(&config.search_path),
         registries = quoted(&config.config_file.with_file_name("certs.d")),
         restrict = facts.restrict_oom_score_adj,
