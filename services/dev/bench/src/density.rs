@@ -21,6 +21,7 @@ use crate::table::Row;
 use crate::{at_least_one, cell, subject};
 
 const AT_ONCE: usize = 16;
+const AGING_AT_ONCE: usize = 64;
 /// Changes asked for with one token: the manager allows a caller 10,000 a day.
 const PER_TOKEN: usize = 1_000;
 const RENEW: Duration = Duration::from_secs(10);
@@ -47,9 +48,12 @@ pub struct Density {
     /// Clusters with a heartbeating node
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     heartbeating: usize,
-    /// How many of these then take 10,000 renewals, and then as many again; waiting out their history adds 17 minutes
-    #[arg(long, default_value_t = 0)]
-    aged: usize,
+    /// Let each of these take 10,000 renewals too: about a second each, and 6 minutes for their history to pass
+    #[arg(long)]
+    aged: bool,
+    /// Replicas of each of these, on as many cells; the figures are one cell's
+    #[arg(long, default_value_t = 1)]
+    heartbeating_replicas: u8,
     /// Clusters to create and delete, twice; the aim is for 10,000
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     churned: usize,
@@ -61,7 +65,7 @@ pub struct Density {
 impl Density {
     pub async fn hibernated(&self, binary: &Path) -> Result<Vec<Row>> {
         let count = self.hibernated;
-        let mut on = Bench::start(binary, "1s", "1s").await?;
+        let mut on = Bench::start(binary, 1, "1s", "1s").await?;
         on.create(count).await?;
         let sample = on.kubeconfigs((0..count).step_by(count.div_ceil(300))).await?;
         on.until_all(Some(Temperature::Hibernated)).await?;
@@ -90,7 +94,7 @@ impl Density {
 
     /// The whole cell is measured, so its loops take at most this.
     pub async fn idle(&self, binary: &Path) -> Result<Vec<Row>> {
-        let on = Bench::start(binary, "0", "0").await?;
+        let on = Bench::start(binary, 1, "0", "0").await?;
         on.create(self.idle).await?;
         on.until_all(Some(Temperature::Active)).await?;
         tokio::time::sleep(SETTLE).await;
@@ -107,7 +111,8 @@ impl Density {
 
     async fn with_nodes(&self, binary: &Path, temperature: Temperature) -> Result<Vec<Row>> {
         let (count, is_active) = (self.heartbeating, temperature == Temperature::Active);
-        let on = Bench::start(binary, if is_active { "0" } else { "2s" }, "0").await?;
+        let on =
+            Bench::start(binary, self.heartbeating_replicas, if is_active { "0" } else { "2s" }, "0").await?;
         let empty = on.memory("cell")?;
         on.create(count).await?;
         let configs = on.kubeconfigs(0..count).await?;
@@ -126,20 +131,12 @@ impl Density {
                 Row::new(format!("{what}, memory each"), format!("{} KiB", each >> 10), "under 1 MiB"),
                 Row::new(format!("{what}, CPU each"), format!("{cpu:.2} ms/s"), "under 1 ms/s"),
             ];
-            let aged = self.aged.min(count);
-            if is_active && aged > 0 {
-                // The others' history fills meanwhile, which is not to be charged to the sample.
+            if is_active && self.aged {
+                stream::iter(&clients).map(Ok).try_for_each_concurrent(AGING_AT_ONCE, age).await?;
                 tokio::time::sleep(HISTORY).await;
-                let young = on.memory("cell")?.saturating_sub(empty) / count as u64;
-                // What the allocator keeps of a burst is kept once, and what clusters keep is kept again.
-                for (which, sample) in ["first", "second"].into_iter().zip(clients.chunks_exact(aged)) {
-                    let before = on.memory("cell")?;
-                    try_join_all(sample.iter().map(age)).await?;
-                    tokio::time::sleep(HISTORY).await;
-                    let each = young + on.memory("cell")?.saturating_sub(before) / aged as u64;
-                    let what = format!("a {which} {aged} of them, once 10,000 entries have left the history");
-                    rows.push(Row::new(what, format!("{} KiB each", each >> 10), "under 1 MiB"));
-                }
+                let each = on.memory("cell")?.saturating_sub(empty) / count as u64;
+                let what = "the same once 10,000 entries of each have left the history, memory each";
+                rows.push(Row::new(what, format!("{} KiB", each >> 10), "under 1 MiB"));
             }
             Ok(rows)
         };
@@ -150,7 +147,7 @@ impl Density {
     }
 
     pub async fn churn(&self, binary: &Path) -> Result<Vec<Row>> {
-        let on = Bench::start(binary, "1s", "1s").await?;
+        let on = Bench::start(binary, 1, "1s", "1s").await?;
         let (mut after, mut took) = (Vec::new(), Duration::ZERO);
         // The first few load what all clusters share.
         for count in [self.churned.min(100), self.churned, self.churned] {
@@ -173,20 +170,24 @@ impl Density {
     }
 }
 
-/// A fleet of one cell, whose clusters are called by number.
+/// A fleet whose clusters are on every cell, and are called by number.
 struct Bench {
     fleet: Fleet,
     org: Slug,
+    replicas: u8,
 }
 
 impl Bench {
-    async fn start(binary: &Path, doze_after: &str, hibernate_after: &str) -> Result<Bench> {
+    async fn start(binary: &Path, replicas: u8, doze_after: &str, hibernate_after: &str) -> Result<Bench> {
         let words =
             ["--doze-after", doze_after, "--hibernate-after", hibernate_after].map(str::to_owned).into();
-        let fleet = Fleet::start_binary(binary, Options { demo: false, words, ..Options::default() })?;
+        let fleet = Fleet::start_binary(
+            binary,
+            Options { cells: replicas, demo: false, words, ..Options::default() },
+        )?;
         let org = "dense".parse()?;
         fleet.client()?.create_organization(&org).await?;
-        Ok(Bench { fleet, org })
+        Ok(Bench { fleet, org, replicas })
     }
 
     async fn token(&self) -> Result<String> {
@@ -203,8 +204,9 @@ impl Bench {
     async fn create(&self, count: usize) -> Result<()> {
         for first in (0..count).step_by(PER_TOKEN) {
             let manager = self.fleet.client_with(&self.token().await?)?;
-            let create =
-                async |name| Ok(manager.create_cluster(&self.org, &CreateCluster::named(name)).await?);
+            let request =
+                |name| CreateCluster { replicas: Some(self.replicas), ..CreateCluster::named(name) };
+            let create = async |name| Ok(manager.create_cluster(&self.org, &request(name)).await?);
             each((first..count).take(PER_TOKEN), create).await?;
         }
         Ok(())

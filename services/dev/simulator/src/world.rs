@@ -63,6 +63,7 @@ impl World {
         config.log.segment_bytes = random::pick(&[16 << 10, 64 << 10]);
         config.rest_after = random::millis(0..2_000);
         config.rest_after_writes = random::pick(&[10, 100_000]);
+        config.renew_after_uses = random::pick(&[2, 20, 256]);
         config.entries_kept = random::pick(&[0, 0, 5, 2_000]);
         config.vault = Some(vault.clone());
         let cluster = |(number, replicas): (u64, usize)| Cluster {

@@ -56,7 +56,6 @@ pub(crate) fn encode_command(command: &Command) -> Bytes {
 pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
     match payload {
         Payload::Blank => Bytes::from_static(&[BLANK]),
-        Payload::Normal(proposal) if proposal.encoded.is_empty() => encode_command(&proposal.command),
         Payload::Normal(proposal) => proposal.encoded.clone(),
         Payload::Membership(membership) => {
             let mut to = Writer::default();
@@ -69,6 +68,7 @@ pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
 
 pub(crate) fn decode_entry(at: Position, body: &[u8]) -> Result<Entry, DecodeError> {
     let mut from = Reader::new(body);
+    let normal = |command| Payload::Normal(Proposal::new(Arc::new(command), Bytes::copy_from_slice(body)));
     let payload = match from.byte()? {
         BLANK => {
             from.end()?;
@@ -76,11 +76,7 @@ pub(crate) fn decode_entry(at: Position, body: &[u8]) -> Result<Entry, DecodeErr
         }
         COMMAND => normal(Command::decode(from.take(from.left())?)?),
         COMMAND_DEFLATED => normal(Command::decode(&inflate(&mut from)?)?),
-        // With its bytes, so that it goes to a peer or into the log without being compressed again.
-        COMMAND_LZ4 => Payload::Normal(Proposal {
-            command: Arc::new(Command::decode(&decompress(&mut from)?)?),
-            encoded: Bytes::copy_from_slice(body),
-        }),
+        COMMAND_LZ4 => normal(Command::decode(&decompress(&mut from)?)?),
         MEMBERSHIP => {
             let membership = read_membership(&mut from)?;
             from.end()?;
@@ -109,22 +105,45 @@ pub(crate) fn is_sealed(record: &Record) -> bool {
 
 /// The inverse of [`encode_record`].
 pub(crate) fn decode_record(seal: Option<&Seal>, record: Record) -> Result<Entry, DecodeError> {
+    unseal(seal, record, decode_entry)
+}
+
+/// As [`decode_record`], for a peer: a command stays the bytes that it is.
+pub(crate) fn record_in_transit(seal: Option<&Seal>, record: Record) -> Result<Entry, DecodeError> {
+    unseal(seal, record, |at, body| match body.first() {
+        Some(&(COMMAND | COMMAND_DEFLATED | COMMAND_LZ4)) => {
+            let proposal = Proposal::in_transit(Bytes::copy_from_slice(body));
+            Ok(Entry { log_id: log_id(at), payload: Payload::Normal(proposal) })
+        }
+        _ => decode_entry(at, body),
+    })
+}
+
+/// Bytes of an entry's command when it is not compressed: what it costs whoever decodes it.
+pub(crate) fn plain_bytes(entry: &Entry) -> u64 {
+    let Payload::Normal(proposal) = &entry.payload else { return 0 };
+    let mut from = Reader::new(&proposal.encoded);
+    let stated = matches!(from.byte(), Ok(COMMAND_DEFLATED | COMMAND_LZ4)).then(|| from.number().ok());
+    stated.flatten().unwrap_or(proposal.encoded.len() as u64)
+}
+
+fn unseal(
+    seal: Option<&Seal>,
+    record: Record,
+    decode: fn(Position, &[u8]) -> Result<Entry, DecodeError>,
+) -> Result<Entry, DecodeError> {
     let Record { position, body } = record;
     let wrong = |what| Reader::new(&body).invalid(what);
     match (seal, body.first()) {
         (Some(seal), Some(&SEALED)) => {
             let mut sealed = body[1..].to_vec();
             let plain = seal.unseal(Piece::Entry(position), &mut sealed);
-            decode_entry(position, plain.ok_or_else(|| wrong("an entry that another key sealed"))?)
+            decode(position, plain.ok_or_else(|| wrong("an entry that another key sealed"))?)
         }
         (Some(seal), _) if !seal.allows_plain(position.index) => Err(wrong("an entry without a seal")),
         (None, Some(&SEALED)) => Err(wrong("a sealed entry, and no key")),
-        _ => decode_entry(position, &body),
+        _ => decode(position, &body),
     }
-}
-
-fn normal(command: Command) -> Payload {
-    Payload::Normal(Proposal { command: Arc::new(command), encoded: Bytes::new() })
 }
 
 /// A length and an LZ4 block; takes all that is left.
@@ -256,6 +275,11 @@ mod tests {
     use store_mvcc::{Expect, Key, Op, Value};
 
     use super::*;
+
+    fn normal(command: Command) -> Payload {
+        let encoded = encode_command(&command);
+        Payload::Normal(Proposal::new(Arc::new(command), encoded))
+    }
     use crate::checkpoint::Checkpoint;
     use crate::message::{Request, Response};
 
@@ -290,7 +314,7 @@ mod tests {
             assert_eq!(position(&entry.log_id), at);
             match (&entry.payload, &payload) {
                 (Payload::Normal(found), Payload::Normal(given)) => {
-                    assert_eq!(found.command, given.command);
+                    assert_eq!(found.command(), given.command());
                     assert!(body.len() < 40_000, "a long command is packed: {} bytes", body.len());
                 }
                 (Payload::Membership(found), Payload::Membership(given)) => assert_eq!(found, given),
@@ -306,7 +330,7 @@ mod tests {
         to.byte(COMMAND_DEFLATED);
         deflate(&mut to, &command(20_000).encode());
         let entry = decode_entry(Position::default(), &to.finish()).expect("it was written so");
-        assert!(matches!(entry.payload, Payload::Normal(found) if *found.command == command(20_000)));
+        assert!(matches!(entry.payload, Payload::Normal(found) if **found.command() == command(20_000)));
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub struct HostConfig {
     pub rest_after: Duration,
     /// A group that wrote so much has its Raft closed and opened again, since its rings have grown by then.
     pub rest_after_writes: u64,
+    /// The same for a replica with peers, in its next pause; every request and message counts.
+    pub renew_after_uses: u64,
     /// Entries that a group with peers keeps behind its checkpoint; a replica that lacks more is sent a snapshot.
     pub entries_kept: u64,
     /// How other cells are reached; without one, groups have no replicas elsewhere.
@@ -57,6 +59,7 @@ impl HostConfig {
             log: LogConfig::default(),
             rest_after: Duration::from_secs(2),
             rest_after_writes: 100_000,
+            renew_after_uses: 256,
             entries_kept: 2_000,
             transport: None,
             vault: None,
@@ -275,7 +278,7 @@ impl Host {
         let vote = match bootstrap {
             Some(bootstrap) => {
                 let encoded = codec::encode_command(&bootstrap);
-                let command = Proposal { command: Arc::new(bootstrap), encoded };
+                let command = Proposal::new(Arc::new(bootstrap), encoded);
                 payloads.extend([(FIRST_TERM, Payload::Blank), (FIRST_TERM, Payload::Normal(command))]);
                 Vote::new_committed(FIRST_TERM, FIRST_REPLICA)
             }
@@ -421,6 +424,11 @@ impl Host {
         self.common.awake.tenants().len()
     }
 
+    /// How often a replica with peers has exchanged its Raft for a new one.
+    pub fn renewals(&self) -> u64 {
+        self.common.awake.renewals()
+    }
+
     /// What the shared log has done since it was opened.
     pub fn log_stats(&self) -> Stats {
         self.log.stats()
@@ -481,6 +489,8 @@ async fn rest_round(host: Weak<Host>) {
         let (idle, writes) = (host.config.rest_after, host.config.rest_after_writes);
         for member in host.awake_members() {
             member.rest(idle, writes).await;
+            // A group with shorter pauses is busy enough to be worth its rings.
+            member.renew(host.config.renew_after_uses, idle / 8).await;
         }
     }
 }

@@ -3,12 +3,13 @@
 //! An open Raft costs tasks and rings of some hundred KiB, so it is opened by the first write and closed
 //! when nothing was written for a while; state, leadership and watches do not notice. A replica that is a
 //! majority by itself needs no Raft to know that it leads and that what is durable is committed; one with
-//! peers keeps its Raft open, looks after its leader (`tend`), and tells who leads from what Raft
-//! says.
+//! peers keeps a Raft open, a new one now and then (`renewal`), looks after its leader (`tend`), and tells who leads
+//! from what Raft says.
 //!
 //! Clients' reads and writes, and what other replicas ask, are in `route`.
 
-use std::collections::HashMap;
+mod renewal;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -100,10 +101,20 @@ pub(crate) struct Open {
     /// See [`crate::HostConfig::entries_kept`].
     entries_kept: u64,
     users: AtomicUsize,
+    /// How many there have been.
+    uses: AtomicU64,
     pub(crate) started: Instant,
     /// Milliseconds after `started`.
     used_at_ms: AtomicU64,
     pub(crate) writes: AtomicU64,
+}
+
+impl Open {
+    /// For how long nobody has used it; `None` while somebody does.
+    fn unused_for(&self) -> Option<Duration> {
+        let used_at = || Duration::from_millis(self.used_at_ms.load(Ordering::Relaxed));
+        (self.users.load(Ordering::Acquire) == 0).then(|| self.started.elapsed().saturating_sub(used_at()))
+    }
 }
 
 /// Keeps Raft from being closed under its user.
@@ -112,6 +123,7 @@ pub(crate) struct Use(pub(crate) Arc<Open>);
 impl Use {
     fn new(open: &Arc<Open>) -> Use {
         open.users.fetch_add(1, Ordering::AcqRel);
+        open.uses.fetch_add(1, Ordering::Relaxed);
         Use(open.clone())
     }
 }
@@ -204,6 +216,12 @@ impl Member {
         if let Some(open) = &*self.open.read() {
             return Ok(Use::new(open));
         }
+        // Taken only once: after a second opening the group may have had other leaders.
+        self.start(self.founder.swap(false, Ordering::AcqRel)).await
+    }
+
+    /// Opens Raft; the caller holds the door. With `leads_on`, a leader among peers stays one.
+    async fn start(&self, leads_on: bool) -> Result<Use, WriteError> {
         // Raft takes what it finds in the log for durable, and a sole voter for committed.
         self.replica.log.synced(self.replica.group).await.map_err(|error| unavailable(error.to_string()))?;
         let generation = self.replica.next_generation();
@@ -216,19 +234,22 @@ impl Member {
             me: self.replica.id,
             directory: self.directory.clone(),
             awake: self.awake.clone(),
-            acknowledged: HashMap::new(),
         };
-        // Taken only once: after a second opening the group may have had other leaders.
-        let leads_on = self.founder.swap(false, Ordering::AcqRel) || self.replica.is_sole_voter();
+        let leads_on = leads_on || self.replica.is_sole_voter();
         let configs = &self.raft_configs;
         let config = if leads_on { configs.alone.clone() } else { configs.among_peers.clone() };
         let raft = Raft::new(self.replica.id, config, network, store, machine)
             .await
             .map_err(|fatal| unavailable(fatal.to_string()))?;
+        if self.has_peers() && generation > 1 {
+            // Before its first report it says that nobody leads, whatever the one before it knew.
+            until(&raft, RETRY_PAUSE, |now| now.current_term > 0).await;
+        }
         let open = Arc::new(Open {
             raft,
             entries_kept: configs.entries_kept,
             users: AtomicUsize::new(0),
+            uses: AtomicU64::new(0),
             started: Instant::now(),
             used_at_ms: AtomicU64::new(0),
             writes: AtomicU64::new(0),
@@ -264,14 +285,10 @@ impl Member {
         let taken = {
             let mut slot = self.open.write();
             let Some(open) = &*slot else { return false };
-            let since = open
-                .started
-                .elapsed()
-                .saturating_sub(Duration::from_millis(open.used_at_ms.load(Ordering::Relaxed)));
-            let tired = since >= idle || open.writes.load(Ordering::Relaxed) >= writes;
             // Only new users come through the slot, and the slot is ours.
-            let unused = open.users.load(Ordering::Acquire) == 0;
-            if !(tired && unused && self.replica.is_sole_voter() && self.leadership.borrow().is_some()) {
+            let tired = |since| since >= idle || open.writes.load(Ordering::Relaxed) >= writes;
+            let leads_alone = self.replica.is_sole_voter() && self.leadership.borrow().is_some();
+            if !(leads_alone && open.unused_for().is_some_and(tired)) {
                 return true;
             }
             slot.take()
@@ -486,7 +503,9 @@ async fn shorten_log(replica: &Replica, open: &Open) -> Result<(), WriteError> {
             break;
         }
     }
-    let kept = if replica.is_sole_voter() { 0 } else { open.entries_kept };
+    let state = replica.log.state(replica.group).ok().flatten().unwrap_or_default();
+    let fitting = KEPT_BYTES * state.entries / state.bytes.max(1);
+    let kept = if replica.is_sole_voter() { 0 } else { open.entries_kept.min(fitting) };
     let Some(up_to) = index.checked_sub(kept) else { return Ok(()) };
     raft.trigger().purge_log(up_to).await.map_err(|fatal| unavailable(fatal.to_string()))
 }
@@ -495,6 +514,8 @@ async fn shorten_log(replica: &Replica, open: &Open) -> Result<(), WriteError> {
 pub(crate) const GROUP_UNITS: usize = MAX_UNITS / 16;
 /// Units that one command may hold at most; a larger one waits for all of them and goes alone.
 pub(crate) const MAX_UNITS: usize = 64 << 10;
+/// What the entries that are kept for lagging peers may take of the disk, about. No quota counts them.
+const KEPT_BYTES: u64 = 32 << 20;
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn unavailable(reason: String) -> WriteError {

@@ -3,7 +3,6 @@
 //! A host without a transport has no peers: its groups have a single replica each, and whatever openraft
 //! would send says so.
 
-use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +18,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use store_log::Position;
 
 use crate::membership::Directory;
 use crate::message::{Address, Request, Response};
@@ -26,7 +26,7 @@ use crate::peers::Beliefs;
 use crate::storage::Parcel;
 use crate::tend::Awake;
 use crate::transport::{Standing, Transport, TransportError};
-use crate::types::{ReplicaId, Seat, Types};
+use crate::types::{ReplicaId, Seat, Types, position};
 
 /// A replica that appends to a disk that is busy gets this long; asking again sooner would only add to it.
 const APPEND_PATIENCE: Duration = Duration::from_secs(5);
@@ -50,11 +50,7 @@ pub(crate) struct Network {
     pub(crate) me: ReplicaId,
     pub(crate) directory: Arc<Directory>,
     pub(crate) awake: Arc<Awake>,
-    pub(crate) acknowledged: HashMap<ReplicaId, Acknowledged>,
 }
-
-/// The newest term in which a replica has acknowledged entries of this leader, and up to which index.
-type Acknowledged = Arc<parking_lot::Mutex<(u64, u64)>>;
 
 /// The way to one replica elsewhere.
 #[derive(Clone)]
@@ -64,9 +60,10 @@ pub(crate) struct Link {
     transport: Option<Arc<dyn Transport>>,
     beliefs: Arc<Beliefs>,
     address: Address,
+    /// The replica has lacked an entry of an earlier term.
+    lags: bool,
     directory: Arc<Directory>,
     awake: Arc<Awake>,
-    acknowledged: Acknowledged,
 }
 
 impl Link {
@@ -97,6 +94,37 @@ impl Link {
             }
             Ok(response) => Ok(response),
             Err(error) => Err(NetworkError::new(&error).into()),
+        }
+    }
+
+    /// Up to which index the replica has acknowledged entries in `term`; 0 also for none.
+    fn acknowledged(&self, term: u64) -> u64 {
+        let newest = self.beliefs.acknowledged.lock().get(&self.address.to).copied();
+        newest.filter(|newest| newest.term == term).map_or(0, |newest| newest.index)
+    }
+
+    async fn append(
+        &self,
+        rpc: AppendEntriesRequest<Types>,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        let term = rpc.vote.leader_id.term;
+        let previous = rpc.prev_log_id.map_or(0, |at| at.index());
+        let index = rpc.entries.last().map_or(previous, |entry| entry.log_id.index());
+        let up_to = self.acknowledged(term);
+        match self.call(Request::Append(rpc), APPEND_PATIENCE).await? {
+            Response::Append(AppendEntriesResponse::Success) => {
+                let mut all = self.beliefs.acknowledged.lock();
+                let newest = all.entry(self.address.to).or_default();
+                *newest = Position { term, index }.max(*newest);
+                Ok(AppendEntriesResponse::Success)
+            }
+            // Its disk has gone back in time, and its votes with it: it must be rebuilt under another number.
+            Response::Append(AppendEntriesResponse::Conflict) if (1..=up_to).contains(&previous) => {
+                self.call(Request::Reverted { index: previous }, APPEND_PATIENCE).await?;
+                Err(unexpected().into())
+            }
+            Response::Append(response) => Ok(response),
+            _ => Err(unexpected().into()),
         }
     }
 
@@ -139,9 +167,9 @@ impl RaftNetworkFactory<Types> for Network {
             transport: self.transport.clone(),
             beliefs: self.beliefs.clone(),
             address: Address { from: self.me, to: target },
+            lags: false,
             directory: self.directory.clone(),
             awake: self.awake.clone(),
-            acknowledged: self.acknowledged.entry(target).or_default().clone(),
         }
     }
 }
@@ -168,26 +196,23 @@ impl RaftNetworkV2<Types> for Link {
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        // A leader that begins looks for the end of a replica's log by halving its own, and sends what it finds on
+        // the way. Nearly always the replica has all that; matching its last entry proves as much as taking it.
         let term = rpc.vote.leader_id.term;
-        let previous = rpc.prev_log_id.map_or(0, |at| at.index());
-        let last = rpc.entries.last().map_or(previous, |entry| entry.log_id.index());
-        let (then, up_to) = *self.acknowledged.lock();
-        match self.call(Request::Append(rpc), APPEND_PATIENCE).await? {
-            Response::Append(AppendEntriesResponse::Success) => {
-                let mut acknowledged = self.acknowledged.lock();
-                *acknowledged = (term, last).max(*acknowledged);
-                Ok(AppendEntriesResponse::Success)
+        let acknowledged = self.acknowledged(term);
+        let likely_there = rpc.entries.partition_point(|entry| {
+            let at = position(&entry.log_id);
+            (acknowledged > 0 && at.index <= acknowledged) || (at.term < term && !self.lags)
+        });
+        if let ([.., last], rest) = rpc.entries.split_at(likely_there) {
+            let short =
+                AppendEntriesRequest { prev_log_id: Some(last.log_id), entries: rest.to_vec(), ..rpc };
+            match self.append(short).await? {
+                AppendEntriesResponse::Conflict => self.lags = true,
+                answer => return Ok(answer),
             }
-            // Its disk has gone back in time, and its votes with it: it must be rebuilt under another number.
-            Response::Append(AppendEntriesResponse::Conflict)
-                if then == term && (1..=up_to).contains(&previous) =>
-            {
-                self.call(Request::Reverted { index: previous }, APPEND_PATIENCE).await?;
-                Err(unexpected().into())
-            }
-            Response::Append(response) => Ok(response),
-            _ => Err(unexpected().into()),
         }
+        self.append(rpc).await
     }
 
     async fn vote(

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use base_ids::CellId;
 use parking_lot::Mutex;
+use store_log::Position;
 use tokio::time::Instant;
 
 use crate::transport::Standing;
@@ -36,6 +37,8 @@ pub(crate) struct Beliefs {
     pub(crate) refusals: tokio::sync::watch::Sender<usize>,
     /// Replicas that a leader has stopped sending to, since their cells are down.
     pub(crate) absent: Mutex<BTreeMap<ReplicaId, CellId>>,
+    /// The newest term in which each replica has acknowledged entries of this one, and up to which index.
+    pub(crate) acknowledged: Mutex<BTreeMap<ReplicaId, Position>>,
 }
 
 #[derive(Debug, Default)]
@@ -77,7 +80,13 @@ pub(crate) enum Step {
 
 impl Beliefs {
     pub(crate) fn new(salt: u32) -> Beliefs {
-        Beliefs { state: Mutex::default(), salt, refusals: Default::default(), absent: Mutex::default() }
+        Beliefs {
+            state: Mutex::default(),
+            salt,
+            refusals: Default::default(),
+            absent: Mutex::default(),
+            acknowledged: Mutex::default(),
+        }
     }
 
     pub(crate) fn step(&self, view: View, now: Instant) -> Step {

@@ -277,7 +277,7 @@ impl Replica {
         let at = position(&entry.log_id);
         let reply = match &entry.payload {
             Payload::Blank => None,
-            Payload::Normal(proposal) => Some(self.space.apply(Term(at.term), &proposal.command)),
+            Payload::Normal(proposal) => Some(self.space.apply(Term(at.term), proposal.command())),
             Payload::Membership(membership) => {
                 progress.membership = StoredMembership::new(Some(log_id(at)), membership.clone());
                 None
@@ -287,7 +287,7 @@ impl Replica {
         progress.entries_since += 1;
         progress.first_since.get_or_insert_with(Instant::now);
         if let Payload::Normal(proposal) = &entry.payload {
-            progress.bytes_since += proposal.command.ops.iter().map(|op| op.weight() as u64).sum::<u64>();
+            progress.bytes_since += proposal.command().ops.iter().map(|op| op.weight() as u64).sum::<u64>();
         }
         if let Some(outcome) = &reply {
             let mut outcomes = self.outcomes.lock();

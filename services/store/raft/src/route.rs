@@ -150,7 +150,7 @@ impl Member {
         let raft = &using.0.raft;
         let deadline = Instant::now() + QUORUM_PATIENCE;
         let written = loop {
-            let proposal = Proposal { command: command.clone(), encoded: encoded.clone() };
+            let proposal = Proposal::new(command.clone(), encoded.clone());
             match raft.client_write(proposal).await {
                 // A leader that has not heard of a majority for a while takes nothing before it has: there are
                 // no heartbeats, so that is so for every group that was quiet.
@@ -313,7 +313,7 @@ impl Member {
         Ok(match request {
             Request::Append(append) => {
                 // A leader with room must not use up what a full disk here has left for everybody's deletes.
-                let adds = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(one) if grows(&one.command));
+                let adds = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(one) if grows(one.command()));
                 if append.entries.iter().any(adds) && self.replica.log.exhausted() {
                     return Err(WriteError::NoSpace.to_string());
                 }
@@ -386,14 +386,14 @@ impl Member {
         let nowhere = Position { term: 0, index: 0 };
         let decoded = codec::decode_entry(nowhere, &entry).map_err(|error| error.to_string())?;
         let Payload::Normal(proposal) = decoded.payload else { return Err("no command".to_owned()) };
-        if proposal.command.fence.is_some() {
+        if proposal.command().fence.is_some() {
             return Err("a loop's write from another replica".to_owned());
         }
         if entry.len() > self.replica.command_limit() {
             return Err("a command over the limit".to_owned());
         }
         let _room = self.room_for(&entry).await.map_err(|error| error.to_string())?;
-        match self.take(proposal.command, entry).await {
+        match self.take(proposal.command().clone(), entry).await {
             Ok((at, _)) => Ok(Response::Written { at }),
             Err(WriteError::NoLeader) => Ok(Response::NotLeader),
             Err(WriteError::NoSpace) => Ok(Response::NoSpace),

@@ -19,6 +19,10 @@ use crate::replica::{Replica, Saved};
 use crate::types::{Entry, LogId, StoredMembership, Types, Vote, log_id, position};
 use crate::{codec, note};
 
+/// A message to a peer takes no further entry once its commands have so many bytes. openraft bounds only their
+/// number, and a few dozen large ones would be more than a connection takes, which all clusters share.
+const APPEND_BYTES: u64 = 512 << 10;
+
 /// The group's part of the shared log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
@@ -32,6 +36,17 @@ impl LogStore {
             .log
             .submit(self.replica.group, vec![change], Urgency::Soon, |_| {})
             .map_err(LogError::into_io)
+    }
+
+    fn entry_to_send(&self, index: u64) -> io::Result<Option<Entry>> {
+        let Replica { log, group, seal, .. } = &*self.replica;
+        if let Some(mut recent) = self.replica.recent(index, index + 1) {
+            return Ok(recent.pop());
+        }
+        let record = log.read(*group, index..index + 1).map_err(LogError::into_io)?.pop();
+        record
+            .map(|record| codec::record_in_transit(seal.as_ref(), record).map_err(io::Error::other))
+            .transpose()
     }
 }
 
@@ -78,6 +93,20 @@ impl RaftLogReader<Types> for LogStore {
             .into_iter()
             .map(|record| codec::decode_record(seal, record).map_err(io::Error::other))
             .collect()
+    }
+
+    /// Replication alone reads through this.
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for index in start..end {
+            let Some(entry) = self.entry_to_send(index)? else { break };
+            bytes += codec::plain_bytes(&entry);
+            entries.push(entry);
+            if bytes >= APPEND_BYTES {
+                break;
+            }
+        }
+        Ok(entries)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

@@ -7,6 +7,7 @@
 //! Not here: what is made of a look (`peers`), and elections (`election`).
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ pub(crate) struct Awake {
     /// Counted, since a member that closes may overlap with its successor.
     open: Mutex<HashMap<TenantId, u32>>,
     stirred: Mutex<HashSet<TenantId>>,
+    renewals: AtomicU64,
 }
 
 impl Awake {
@@ -49,6 +51,14 @@ impl Awake {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(open.remove(&tenant)),
         }
+    }
+
+    pub(crate) fn renews(&self) {
+        self.renewals.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn renewals(&self) -> u64 {
+        self.renewals.load(Ordering::Relaxed)
     }
 
     /// Has the next round visit the group.

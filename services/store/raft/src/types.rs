@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use base_ids::CellId;
+use bytes::Bytes;
 use openraft::impls::leader_id_std;
 use store_log::Position;
 use store_mvcc::{Command, Outcome};
@@ -41,15 +42,30 @@ pub(crate) struct Seat {
 /// A command on its way through consensus.
 #[derive(Clone)]
 pub(crate) struct Proposal {
-    pub(crate) command: Arc<Command>,
-    /// The entry as it goes into the log, made by whoever proposed, off the group's own task. Empty in an
-    /// entry that was read back.
-    pub(crate) encoded: bytes::Bytes,
+    /// `None` in an entry that was read only to be sent to a peer.
+    command: Option<Arc<Command>>,
+    /// The entry as it goes into the log and to peers, made by whoever proposed, off the group's own task.
+    pub(crate) encoded: Bytes,
+}
+
+impl Proposal {
+    pub(crate) fn new(command: Arc<Command>, encoded: Bytes) -> Proposal {
+        Proposal { command: Some(command), encoded }
+    }
+
+    /// For a peer, who decodes it; it cannot be applied here.
+    pub(crate) fn in_transit(encoded: Bytes) -> Proposal {
+        Proposal { command: None, encoded }
+    }
+
+    pub(crate) fn command(&self) -> &Arc<Command> {
+        self.command.as_ref().expect("what is in transit is only sent")
+    }
 }
 
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ops", self.command.ops.len())
+        write!(f, "{} bytes", self.encoded.len())
     }
 }
 impl fmt::Display for Proposal {

@@ -398,3 +398,55 @@ async fn a_group_without_peers_rests_on_a_host_that_has_some() {
     alone.write(Command { fence, ..create("after") }).await.expect("in the same term");
     cells.close().await;
 }
+
+/// Text that compression does not shorten.
+fn noise(bytes: usize) -> String {
+    (0..bytes as u32 / 8).map(|number| format!("{:08x}", number.wrapping_mul(0x9e37_79b9))).collect()
+}
+
+/// The connection between two cells takes no message of many MiB, and breaks for all their clusters.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_entries_travel_a_few_at_a_time_and_only_to_who_lacks_them() {
+    let mut cells = Cells::start(plain).await;
+    let group = cells.group(cells.leader(&[0, 1, 2]).await).await;
+    cells.kill(2, Crash::Lost).await;
+    for _ in 0..12 {
+        group.write(put("large", &noise(256 << 10), Expect::Any)).await.expect("a write");
+    }
+    cells.boot(2).await;
+    reaches(&cells.group(2).await, Revision(12)).await;
+    let longest = cells.net.longest.swap(0, Ordering::Relaxed);
+    assert!((200 << 10..1 << 20).contains(&longest), "{longest}");
+
+    cells.kill(0, Crash::Lost).await;
+    cells.group(cells.leader(&[1, 2]).await).await.write(create("after")).await.expect("a write");
+    let longest = cells.net.longest.load(Ordering::Relaxed);
+    assert!(longest < 1 << 10, "a new leader has sent {longest} bytes of what everybody has");
+    cells.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewed_raft_changes_neither_leader_nor_term() {
+    let mut cells = Cells::start(|config| config.renew_after_uses = 10).await;
+    let group = cells.group(cells.leader(&[0, 1, 2]).await).await;
+    let mut leadership = group.leadership();
+    let fence = *leadership.borrow_and_update();
+    for round in 1..=3 {
+        for number in 0..10 {
+            group
+                .write(Command { fence, ..create(&format!("{round}-{number}")) })
+                .await
+                .expect("a loop's write");
+        }
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while (0..3).any(|place| cells.host(place).renewals() < round) {
+            assert!(Instant::now() < deadline, "no renewal in round {round}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(cells.group(1).await.read_index().await.expect("a barrier"), Revision(10 * round));
+    }
+    assert!(!leadership.has_changed().expect("the group is open"));
+    cells.kill(0, Crash::Lost).await;
+    assert_eq!(contents(&cells.group(cells.leader(&[1, 2]).await).await).len(), 30);
+    cells.close().await;
+}

@@ -31,6 +31,8 @@ pub struct Net {
     /// One message of so many never arrives.
     lose_every: AtomicU64,
     sent: AtomicU64,
+    /// Bytes of the longest message.
+    pub longest: AtomicU64,
 }
 
 impl std::fmt::Debug for Net {
@@ -98,6 +100,7 @@ impl Transport for End {
             let unreachable = || TransportError::Unreachable { cell: to, reason: "it is gone".into() };
             let broken = |reason: &str| TransportError::Broken { cell: to, reason: reason.into() };
             let number = net.sent.fetch_add(1, Ordering::Relaxed);
+            net.longest.fetch_max(message.len() as u64, Ordering::Relaxed);
             let happens = |every: &AtomicU64| {
                 let every = every.load(Ordering::Relaxed);
                 every > 0 && number.is_multiple_of(every)
