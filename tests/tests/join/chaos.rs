@@ -43,11 +43,12 @@ pub fn the_agent_is_killed(
             format!("round {round}:\n{}", std::fs::read_to_string(&log).unwrap_or_default())
         })?;
         for at in 0..PODS_PER_ROUND {
-            kubectl.until(
-                &format!("exec victim-{round}-{at} -c main -- cat /work/steps"),
-                "init\nmain\n",
-                SOON,
-            )?;
+            let steps = format!("exec victim-{round}-{at} -c main -- cat /work/steps");
+            kubectl.until(&steps, "init\nmain\n", SOON)?;
+            let restarts =
+                kubectl.ok(&format!("get pod victim-{round}-{at} -o jsonpath={{..restartCount}}"))?;
+            let (steps, counted) = (kubectl.ok(&steps)?, 2 + restarts.matches('1').count());
+            ensure!(steps.lines().count() <= counted, "a container ran again, and nothing says so: {steps}");
         }
     }
     kubectl.ok("delete pods -l victim --timeout=60s")?;

@@ -45,21 +45,25 @@ pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &J
     });
     std::fs::write(machine.folder("kubelet.conf"), kubeconfig.to_string())?;
     ensure!(kubectl.ok(pod).is_err(), "there is a way to the pod without a tunnel");
-    let mut command = machine.command(fleet.binary());
-    command.args(["node", "companion", "--cni-bin-dir", "/usr/lib/cni"]);
-    for (option, path) in
-        [("--kubeconfig", "kubelet.conf"), ("--cni-conf-dir", "net.d"), ("--data", "beside")]
-    {
-        command.arg(option).arg(machine.folder(path));
-    }
-    let companion = Joined::start(command, &machine.folder("companion.log"))?;
+    let start = || {
+        let mut command = machine.command(fleet.binary());
+        command.args(["node", "companion", "--cni-bin-dir", "/usr/lib/cni"]);
+        for (option, path) in
+            [("--kubeconfig", "kubelet.conf"), ("--cni-conf-dir", "net.d"), ("--data", "beside")]
+        {
+            command.arg(option).arg(machine.folder(path));
+        }
+        Joined::start(command, &machine.folder("companion.log"))
+    };
+    let companion = start()?;
     kubectl.until(pod, "there", SOON)?;
     let began = std::time::Instant::now();
     while !machine.folder("net.d/10-roadstead.conflist").exists() {
         ensure!(began.elapsed() < SOON, "the runtime is told of no pod network");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    it_leaves(fleet, machine, companion)
+    companion.stop()?;
+    it_leaves(fleet, machine, start()?)
 }
 
 fn it_leaves(fleet: &Fleet, machine: &Machine, companion: Joined) -> Result<()> {

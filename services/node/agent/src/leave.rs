@@ -33,8 +33,16 @@ const GRACE_S: i64 = 30;
 
 /// What goes of the data directory, by name: whatever else is in there is not ours to delete.
 const FOLDERS: [&str; 5] = ["kubelet/pods", "kubelet/logs", "containerd", "cni", "pki"];
-const FILES: [&str; 5] =
-    [network::dual_stack::FILE, "containerd.toml", "containerd.log", "resolv.conf", CONFIG_FILE];
+const FILES: [&str; 8] = [
+    network::dual_stack::FILE,
+    "containerd.toml",
+    "containerd.log",
+    "resolv.conf",
+    "kubelet/hardware.json",
+    "kubelet/device-resources.json",
+    "kubelet/resource-claims.json",
+    CONFIG_FILE,
+];
 
 /// Takes the node of `data_dir` off this machine and answers its name. Without `drain_within` the cluster is
 /// not asked, and pods are stopped where they are.

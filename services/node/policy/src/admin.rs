@@ -2,7 +2,8 @@
 //! <https://network-policy-api.sigs.k8s.io/reference/spec/>.
 //!
 //! They are custom resources, so their schema is whatever the tenant installed. What is not understood fails
-//! closed, as the specification asks: it allows nothing, and makes any other rule one that denies all.
+//! closed, as the specification asks: it allows nothing, and makes any other rule one that denies all. A policy whose
+//! subject is not understood, which the published schemas refuse, is for no pod.
 //!
 //! Not here: peers by `domainNames`, which count as not understood, and the objects' status.
 

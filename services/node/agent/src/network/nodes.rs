@@ -11,7 +11,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use node_network::Subnet;
 use node_network::cni::{self, CniConfig};
-use node_network::underlay::{Peer, Peers, Underlay};
+use node_network::underlay::{Peer, Peers, Underlay, UnderlayError};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -95,10 +95,14 @@ async fn keep(network: Network, mut underlay: Underlay, mut nodes: watch::Receiv
         let now = nodes.borrow().clone();
         if apply_at <= Instant::now() {
             apply_at = Instant::now() + ROUND_EVERY;
-            if let Err(error) = underlay.apply(&now.pod_cidrs, &now.peers).await {
+            let applied = underlay.apply(&now.pod_cidrs, &now.peers).await;
+            if let Err(error) = &applied {
                 warn!(%error, "the way to other nodes' pods is not complete");
             }
-            write_cni(&network, &now.pod_cidrs, underlay.pod_mtu());
+            // No pod could get its addresses: without this file the node is not Ready, and is sent none.
+            if !matches!(applied, Err(UnderlayError::NoIpv6)) {
+                write_cni(&network, &now.pod_cidrs, underlay.pod_mtu());
+            }
         }
         if probe_at <= Instant::now() {
             match underlay.probe(&now.pod_cidrs, &now.peers, PING_PATIENCE).await {

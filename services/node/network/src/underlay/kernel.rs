@@ -58,16 +58,21 @@ pub(super) async fn links() -> Result<Vec<Link>, CommandError> {
 
 /// Switches IPv6 forwarding on. That alone would make the machine ignore its routers' advertisements, and so lose
 /// its default route.
-pub(super) fn forward_ipv6(uplink: &Link) -> std::io::Result<()> {
+pub(super) fn forward_ipv6(links: &[Link]) -> std::io::Result<()> {
     let setting = |link: &str, name: &str| format!("/proc/sys/net/ipv6/conf/{link}/{name}");
     let is_on = |path: &str| std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "1");
-    let (forwarding, accept_ra) = (setting("all", "forwarding"), setting(&uplink.ifname, "accept_ra"));
+    let forwarding = setting("all", "forwarding");
+    if is_on(&setting("default", "disable_ipv6")) {
+        return Err(std::io::ErrorKind::Unsupported.into());
+    }
     // For links made from now on: a pod's gateway has to answer from the pod's first packet.
     std::fs::write(setting("default", "accept_dad"), "0")?;
     if is_on(&forwarding) {
         return Ok(());
     }
-    if is_on(&accept_ra) {
+    // A pod is no router.
+    let uplinks = links.iter().filter(|link| !link.ifname.starts_with("veth") && link.ifname != DEVICE);
+    for accept_ra in uplinks.map(|link| setting(&link.ifname, "accept_ra")).filter(|path| is_on(path)) {
         std::fs::write(accept_ra, "2")?;
     }
     std::fs::write(forwarding, "1")

@@ -152,7 +152,7 @@ impl Underlay {
     pub async fn apply(&mut self, own: &[Subnet], peers: &Peers) -> Result<(), UnderlayError> {
         let links = kernel::links().await?;
         if own.iter().any(|cidr| !cidr.is_ipv4()) {
-            kernel::forward_ipv6(uplink(&links, self.address)?).map_err(|_| UnderlayError::NoIpv6)?;
+            kernel::forward_ipv6(&links).map_err(|_| UnderlayError::NoIpv6)?;
         }
         let has_vxlan = self.mode != Mode::Routes;
         kernel::keep_device(&links, has_vxlan.then_some(self.address)).await?;

@@ -180,33 +180,37 @@ mod tests {
             (Mode::Auto, "10.244.1.128/25", "192.0.2.2", "None"),
         ] {
             let net = |text: &str| text.parse::<Subnet>().unwrap();
-            let underlay = Underlay {
-                address: [192, 0, 2, 1].into(),
-                mode,
-                pod_mtu: 1450,
-                cluster_cidr: net("10.244.0.0/16"),
-                ipv6: Some(Ipv6Ranges { pod_cidr: net("fd52::/56"), service_cidr: net("fd53::/112") }),
-                reach: Default::default(),
-                round: 0,
-                rules: String::new(),
-            };
-            let peer = Peer {
-                pod_cidrs: vec![net(range)],
-                addresses: vec![address.parse().unwrap()],
-                ready: true,
-                created_s: 0,
-            };
-            let plan = Plan::of(
-                &underlay,
-                &[net("10.244.1.0/24"), net("fd52::/64")],
-                &[net("192.0.2.0/24"), net("fd00::/64")],
-                &[("n".to_owned(), peer)].into(),
-            );
-            assert_eq!(
-                format!("{:?}", plan.forwarding.routes.get(&net(range))),
-                way,
-                "{mode:?} {range} {address}"
-            );
+            // Rows of IPv4 hold on a node with one family as on one with two.
+            for families in 1 + usize::from(!net(range).is_ipv4())..=2 {
+                let underlay = Underlay {
+                    address: [192, 0, 2, 1].into(),
+                    mode,
+                    pod_mtu: 1450,
+                    cluster_cidr: net("10.244.0.0/16"),
+                    ipv6: (families == 2)
+                        .then(|| Ipv6Ranges { pod_cidr: net("fd52::/56"), service_cidr: net("fd53::/112") }),
+                    reach: Default::default(),
+                    round: 0,
+                    rules: String::new(),
+                };
+                let peer = Peer {
+                    pod_cidrs: vec![net(range)],
+                    addresses: vec![address.parse().unwrap()],
+                    ready: true,
+                    created_s: 0,
+                };
+                let plan = Plan::of(
+                    &underlay,
+                    &[net("10.244.1.0/24"), net("fd52::/64")][..families],
+                    &[net("192.0.2.0/24"), net("fd00::/64")][..families],
+                    &[("n".to_owned(), peer)].into(),
+                );
+                assert_eq!(
+                    format!("{:?}", plan.forwarding.routes.get(&net(range))),
+                    way,
+                    "{mode:?} {range} {address}"
+                );
+            }
         }
     }
 }

@@ -47,6 +47,12 @@ pub(crate) fn compile(cluster: &Cluster) -> Option<Ruleset> {
     }
     // A pod that may not reach its node must still find its gateway.
     ruleset.rule(Chain::Input, "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept");
+    if cluster.has_admin_policies() {
+        // These can close the node to a pod, and know of no link-local address.
+        for end in ["saddr", "daddr"] {
+            ruleset.rule(Chain::Input, format!("iifname \"veth*\" ip6 {end} fe80::/10 drop"));
+        }
+    }
     for cidr in &cluster.pod_cidrs {
         Compiler::new(cluster, *cidr, &mut ruleset).compile();
     }
