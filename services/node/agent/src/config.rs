@@ -347,6 +347,10 @@ pub enum AgentError {
         "a node named {name} is in the cluster and Ready: two machines with one name; choose another with --name"
     )]
     NameTaken { name: String },
+    #[error(
+        "{name:?} cannot name a node: choose a DNS name of lower-case letters, digits, '-' and '.' with --name"
+    )]
+    NameInvalid { name: String },
     #[error("the certificate request {name} was denied: {why}")]
     Denied { name: String, why: String },
     #[error(

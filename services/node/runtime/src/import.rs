@@ -55,7 +55,8 @@ impl Importer {
     fn list(&self) -> BTreeSet<Version> {
         let paths = std::fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
         let version = |path: PathBuf| {
-            let file = path.metadata().ok()?;
+            // A pipe would be waited for, and the node with it.
+            let file = path.metadata().ok().filter(std::fs::Metadata::is_file)?;
             Some((path, file.len(), file.modified().ok()?))
         };
         paths.filter(|path| path.extension().is_some_and(|end| end == "tar")).filter_map(version).collect()
@@ -77,5 +78,21 @@ impl Importer {
     async fn containerd_answers(&self) -> bool {
         let Ok(cri) = Cri::connect(&self.socket) else { return false };
         cri.version().await.is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_and_links_to_them_are_imported() {
+        let folder = tempfile::tempdir().unwrap();
+        let [file, link, pipe] = ["file.tar", "link.tar", "pipe.tar"].map(|name| folder.path().join(name));
+        std::fs::write(&file, "").unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert!(std::process::Command::new("mkfifo").arg(pipe).status().unwrap().success());
+        let found = Importer::new(Path::new(""), folder.path(), "native").list();
+        assert_eq!(found.into_iter().map(|version| version.0).collect::<Vec<_>>(), [file, link]);
     }
 }

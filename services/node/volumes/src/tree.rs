@@ -21,6 +21,9 @@ use rustix::io::Errno;
 /// Folders that are open at once. Each holds a descriptor, and a pod can nest them without end.
 const DEPTH: usize = 128;
 
+/// Further levels that are counted. Each takes 16 bytes here, and so many take 4 GiB of a pod's limit on ext4.
+const COUNTED_DEPTH: usize = 1 << 20;
+
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// What a folder and all below it take of their file system.
@@ -68,16 +71,61 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 /// Counts as `du -x` does: blocks rather than lengths, and a file with several names once.
 pub fn disk_usage(path: &Path) -> io::Result<DiskUsage> {
     let (mut usage, mut linked) = (DiskUsage::default(), HashSet::new());
-    walk(&open(path, FOLDER, Mode::empty())?, |_, _, entry| {
-        if let Entry::Open(_, stat) = entry
-            && (stat.st_nlink < 2 || is_folder(stat) || linked.insert(stat.st_ino))
-        {
+    let mut count = |stat: &Stat| {
+        if stat.st_nlink < 2 || is_folder(stat) || linked.insert(stat.st_ino) {
             usage.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
             usage.inodes += 1;
+        }
+    };
+    walk(&open(path, FOLDER, Mode::empty())?, |parent, name, entry| {
+        match entry {
+            Entry::Open(_, stat) => count(stat),
+            Entry::TooDeep(stat) => {
+                count(stat);
+                if let Err(error) = count_deep(parent, name, &mut count) {
+                    tracing::debug!(folder = %path.display(), %error, "deep folders are counted in part");
+                }
+            }
+            Entry::Mount => {}
         }
         Ok(())
     })?;
     Ok(usage)
+}
+
+/// Shows `count` everything below a folder without keeping those above open: the way back is by `..`, and ends
+/// where that is no longer the folder that we came from.
+fn count_deep(parent: BorrowedFd<'_>, name: &CStr, count: &mut impl FnMut(&Stat)) -> io::Result<()> {
+    let step = |from: BorrowedFd<'_>, name: &CStr, flags: OFlags| {
+        openat2(from, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_XDEV)
+    };
+    let mut above = Vec::new();
+    let mut here = Dir::new(step(parent, name, FOLDER)?)?;
+    loop {
+        let Some(entry) = here.next().transpose()? else {
+            let Some((inode, offset)) = above.pop() else { return Ok(()) };
+            here = Dir::new(step(here.fd()?, c"..", FOLDER)?)?;
+            if here.stat()?.st_ino != inode {
+                return Err(io::Error::other("a folder was moved"));
+            }
+            here.seek(offset)?;
+            continue;
+        };
+        let name = entry.file_name();
+        if name == c"." || name == c".." {
+            continue;
+        }
+        let fd = match step(here.fd()?, name, OFlags::PATH) {
+            Err(Errno::NOENT | Errno::XDEV) => continue,
+            other => other?,
+        };
+        let stat = fstat(&fd)?;
+        count(&stat);
+        if is_folder(&stat) && above.len() < COUNTED_DEPTH {
+            above.push((here.stat()?.st_ino, entry.offset()));
+            here = Dir::new(step(fd.as_fd(), c".", FOLDER)?)?;
+        }
+    }
 }
 
 /// Gives a volume to a group: files become readable and writable for it, folders pass the group on.
@@ -211,6 +259,19 @@ mod tests {
         fs::File::create(folder.path().join("sparse")).unwrap().set_len(1 << 30).unwrap();
         let usage = disk_usage(folder.path()).unwrap();
         assert_eq!((usage.bytes >> 20, usage.inodes), (1, 2));
+    }
+
+    #[test]
+    fn depth_hides_nothing_from_the_count() {
+        let folder = tempfile::tempdir().unwrap();
+        let bottom = folder.path().join("d/".repeat(2 * DEPTH));
+        for branch in ["a", "b", "c"].map(|name| bottom.join(name)) {
+            fs::create_dir_all(&branch).unwrap();
+            fs::write(branch.join("file"), vec![1; 1 << 20]).unwrap();
+            symlink(folder.path(), branch.join("link")).unwrap();
+        }
+        let usage = disk_usage(folder.path()).unwrap();
+        assert!(usage.bytes >= 3 << 20 && usage.inodes == 2 * DEPTH as u64 + 9, "{usage:?}");
     }
 
     #[test]

@@ -64,8 +64,11 @@ pub struct JoinOptions {
 /// A machine that joined already keeps the identity it has, and what its owner has set in that file.
 pub async fn join(options: JoinOptions) -> Result<NodeConfig, AgentError> {
     // Before the cluster hears of a node that could not run.
-    node_network::requirements::check()?;
     let name = options.name.unwrap_or_else(host_name);
+    if !api_machinery::validation::is_dns_subdomain(&name) {
+        return Err(AgentError::NameInvalid { name });
+    }
+    node_network::requirements::check()?;
     let (data_dir, server) = (absolute(&options.data_dir)?, options.server);
     let path = data_dir.join(CONFIG_FILE);
     let mut config = if path.exists() {

@@ -124,3 +124,21 @@ async fn a_skewed_clock_is_named_also_where_tls_fails() {
         assert!(said.contains("s behind the server's"), "{said}");
     }
 }
+
+#[tokio::test]
+async fn a_name_that_no_node_can_have_is_refused_at_once() {
+    let folder = tempfile::tempdir().unwrap();
+    for name in ["", "Worker", "my_box", "a/..", ".."] {
+        let options = JoinOptions {
+            server: "https://127.0.0.1:1".to_owned(),
+            tls_server_name: None,
+            token: TOKEN.to_owned(),
+            ca_cert_hashes: Vec::new(),
+            ca_file: None,
+            name: Some(name.to_owned()),
+            data_dir: folder.path().to_owned(),
+            proxy: None,
+        };
+        assert!(matches!(join(options).await, Err(AgentError::NameInvalid { .. })), "{name:?}");
+    }
+}

@@ -122,7 +122,8 @@ mod tests {
             let [rootfs, logs, volume] =
                 [rootfs, logs, volume].map(|mib: u64| DiskUsage { bytes: mib << 20, inodes: 1 });
             let containers = [("a".to_owned(), ContainerDisk { rootfs, logs })].into();
-            let disk = PodDisk { containers, empty_dirs: [("v".to_owned(), volume)].into() };
+            let disk =
+                PodDisk { containers, empty_dirs: [("v".to_owned(), volume)].into(), ..PodDisk::default() };
             assert_eq!(exceeded_limit(&pod, &disk).as_deref(), expected);
         }
     }

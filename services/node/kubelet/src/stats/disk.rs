@@ -1,8 +1,9 @@
-//! What pods take of local ephemeral storage: writable layers, logs and emptyDirs on disk.
+//! What pods take of local ephemeral storage: writable layers, logs, emptyDirs on disk, and the files we mount.
 //!
 //! Files are counted, which is dear, so this is done only for pods of which somebody needs to know.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -12,6 +13,7 @@ use node_volumes::{DiskUsage, disk_usage};
 use crate::lifecycle::observed::label;
 use crate::pod::PodExt;
 use crate::shared::Shared;
+use crate::translate::container::{HOSTS_FILE, MESSAGES_FOLDER};
 use crate::translate::sandbox::log_folder;
 
 /// By the names in the pod.
@@ -19,6 +21,8 @@ use crate::translate::sandbox::log_folder;
 pub struct PodDisk {
     pub containers: BTreeMap<String, ContainerDisk>,
     pub empty_dirs: BTreeMap<String, DiskUsage>,
+    /// `/etc/hosts` and termination messages, to which containers can write as much as they like.
+    pub mounted_files: DiskUsage,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -31,7 +35,7 @@ impl PodDisk {
     pub fn total(&self) -> DiskUsage {
         let parts =
             self.containers.values().flat_map(|one| [&one.rootfs, &one.logs]).chain(self.empty_dirs.values());
-        parts.fold(DiskUsage::default(), |sum, one| DiskUsage {
+        parts.fold(self.mounted_files, |sum, one| DiskUsage {
             bytes: sum.bytes + one.bytes,
             inodes: sum.inodes + one.inodes,
         })
@@ -65,6 +69,12 @@ fn of_pod(shared: &Shared, pod: &Pod, layers: &[ContainerStats]) -> PodDisk {
         });
         let logs = disk_usage(&logs.join(&container.name)).unwrap_or_default();
         disk.containers.insert(container.name, ContainerDisk { rootfs: rootfs.unwrap_or_default(), logs });
+    }
+    let folder = shared.volumes.pod_folder(pod.uid());
+    disk.mounted_files = disk_usage(&folder.join(MESSAGES_FOLDER)).unwrap_or_default();
+    if let Ok(hosts) = folder.join(HOSTS_FILE).metadata() {
+        disk.mounted_files.bytes += hosts.blocks() * 512;
+        disk.mounted_files.inodes += 1;
     }
     let mounted = shared.volumes.mounted(pod.uid()).unwrap_or_default();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {

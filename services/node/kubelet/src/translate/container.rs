@@ -39,6 +39,11 @@ pub struct Start<'a> {
 
 pub const DEFAULT_MESSAGE_PATH: &str = "/dev/termination-log";
 
+/// In a pod's folder: what its containers see as `/etc/hosts`.
+pub const HOSTS_FILE: &str = "etc-hosts";
+/// In a pod's folder: where its containers' termination messages are.
+pub const MESSAGES_FOLDER: &str = "containers";
+
 /// The container's configuration, or a sentence on why it can have none.
 pub fn config(start: &Start<'_>) -> Result<ContainerConfig, String> {
     let Start { pod, container, attempt, .. } = *start;

@@ -1,5 +1,6 @@
 //! From a pod's spec to the messages of the CRI: the sandbox, each container, and its environment.
 
+pub mod bandwidth;
 pub mod container;
 pub mod env;
 pub mod env_file;

@@ -8,6 +8,10 @@ use crate::rig::{Rig, condition, pod};
 
 pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &Rig) {
     let limited = json!({ "limits": { "ephemeral-storage": "1Mi" } });
+    for (name, file) in [("hosts", "/etc/hosts"), ("last-words", "/dev/termination-log")] {
+        start(rig, name, &format!("head -c 1100000 /dev/zero >> {file}"), json!({}), limited.clone()).await;
+        failed(rig, name, "Evicted", "exceeds the total limit of containers 1Mi").await;
+    }
     let uid = start(rig, "verbose", "head -c 2000000 /dev/zero", json!({}), limited).await;
     start(rig, "hoarder", "head -c 2000000 /dev/zero > /v/x", json!({ "sizeLimit": "1Mi" }), json!({})).await;
     failed(rig, "verbose", "Evicted", "exceeds the total limit of containers 1Mi").await;

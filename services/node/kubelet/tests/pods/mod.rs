@@ -36,6 +36,7 @@ fn pods_get_what_they_ask_for() {
             resources::a_pod_shares_its_own_limits(node).boxed_local(),
             images::a_private_image_is_for_those_with_its_secret(node).boxed_local(),
             surroundings::a_pod_is_told_how_to_resolve(node).boxed_local(),
+            surroundings::a_pod_with_a_mistyped_bandwidth_can_be_deleted(node).boxed_local(),
             surroundings::a_host_path_is_waited_for_until_it_has_its_type(node).boxed_local(),
             surroundings::a_container_over_its_memory_is_said_to_be(node).boxed_local(),
             images::an_image_is_a_volume(node).boxed_local(),

@@ -115,11 +115,16 @@ impl Node {
     }
 
     /// Binds a pod to the node. Its uid is its name.
-    pub async fn create(&self, name: &str, mut spec: Value) {
+    pub async fn create(&self, name: &str, spec: Value) {
+        self.create_annotated(name, json!({}), spec).await;
+    }
+
+    pub async fn create_annotated(&self, name: &str, annotations: Value, mut spec: Value) {
         let out = json!({ "name": "out", "hostPath": { "path": self.folder.join("out").join(name), "type": "DirectoryOrCreate" } });
         spec["volumes"] = spec["volumes"].as_array().into_iter().flatten().cloned().chain([out]).collect();
         spec["nodeName"] = json!("n1");
-        let metadata = json!({ "name": name, "namespace": "blue", "uid": name, "generation": 1 });
+        let mut metadata = json!({ "name": name, "namespace": "blue", "uid": name, "generation": 1 });
+        metadata["annotations"] = annotations;
         self.api
             .put(
                 &path(name),

@@ -51,3 +51,11 @@ pub async fn a_container_over_its_memory_is_said_to_be(node: &Node) {
     let end = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
     assert!(end["reason"] == "OOMKilled" && end["exitCode"] == 137, "{end}");
 }
+
+pub async fn a_pod_with_a_mistyped_bandwidth_can_be_deleted(node: &Node) {
+    let annotations = json!({ "kubernetes.io/egress-bandwidth": "10Mbit" });
+    node.create_annotated("mistyped", annotations, idle(json!({}), json!({}))).await;
+    eventually("the rate is refused", async || node.api.has_event("egress-bandwidth is not a").await).await;
+    node.begin_deletion("mistyped", 1).await;
+    node.gone("mistyped").await;
+}

@@ -13,7 +13,7 @@ use crate::lifecycle::worker::Worker;
 use crate::pod::PodExt;
 use crate::shared::Shared;
 use crate::translate::container::chain;
-use crate::translate::{sandbox, user_namespaces};
+use crate::translate::{bandwidth, sandbox, user_namespaces};
 
 pub async fn create(worker: &mut Worker, pod: &Pod, seen: &Observed, attempt: u32) -> bool {
     if !stop_all(worker, pod, seen).await {
@@ -90,12 +90,11 @@ async fn run(shared: &Shared, pod: &Pod, attempt: u32) -> Result<(), String> {
     made.map_err(|error| format!("failed to make the pod's cgroup: {error}"))?;
     let logs = sandbox::log_folder(&shared.around.logs, pod);
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
-    shared
-        .cri
-        .run_pod_sandbox(config(shared, pod, attempt)?, &handler)
-        .await
-        .map(drop)
-        .map_err(|error| error.message)
+    let mut config = config(shared, pod, attempt)?;
+    if !pod.is_host_network() {
+        bandwidth::normalise(&mut config.annotations)?;
+    }
+    shared.cri.run_pod_sandbox(config, &handler).await.map(drop).map_err(|error| error.message)
 }
 
 /// Of the pod's RuntimeClass; empty for the default.

@@ -81,7 +81,12 @@ pub async fn start(
 
 /// Where a container may leave its termination message.
 pub fn message_file(shared: &Shared, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
-    shared.volumes.pod_folder(pod.uid()).join("containers").join(container).join(attempt.to_string())
+    shared
+        .volumes
+        .pod_folder(pod.uid())
+        .join(container::MESSAGES_FOLDER)
+        .join(container)
+        .join(attempt.to_string())
 }
 
 /// Lets the node's network know the pod before anything in its sandbox can send or listen.
@@ -111,7 +116,7 @@ async fn configure(
     }
     let ips = shared.pod_ips(pod, seen);
     let environment = environment(worker, pod, container, &mounted, &ips).await?;
-    let hosts_file = shared.volumes.pod_folder(pod.uid()).join("etc-hosts");
+    let hosts_file = shared.volumes.pod_folder(pod.uid()).join(container::HOSTS_FILE);
     let message_file = message_file(shared, pod, &container.name, attempt);
     let files =
         make_message_file(&message_file).and_then(|()| write_hosts(shared, pod, &ips, &hosts_file)).and_then(
