@@ -63,6 +63,9 @@ pub struct Csi {
     /// By the socket that they registered with.
     drivers: Mutex<BTreeMap<PathBuf, Arc<Driver>>>,
     records: Records,
+    /// The uid of the Node that has heard of all drivers: one that is made anew has lost its labels and its CSINode.
+    /// Held while drivers come, go or are announced.
+    announced_to: tokio::sync::Mutex<Option<String>>,
     /// `status.volumesInUse` as the cluster last took it. Held while it is written, so that writes keep their order.
     reported: tokio::sync::Mutex<Option<Vec<String>>>,
 }
@@ -88,6 +91,7 @@ impl Csi {
             node,
             sources,
             drivers: Mutex::default(),
+            announced_to: tokio::sync::Mutex::default(),
             reported: tokio::sync::Mutex::default(),
         })
     }

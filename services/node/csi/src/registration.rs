@@ -1,13 +1,13 @@
-//! Finds drivers: each puts a socket into `plugins_registry`, and is gone when that is.
+//! Finds drivers: each puts a socket into `plugins_registry` or a folder below it, and is gone when that is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use node_volumes::host_path::on_this_node;
-use tokio::time::Instant;
+use tokio::task::JoinSet;
 
 use crate::driver::{Connection, Driver};
 use crate::proto::registration_client::RegistrationClient;
@@ -19,7 +19,10 @@ pub(crate) const FOLDER: &str = "plugins_registry";
 /// Listing a folder of a few entries costs microseconds, and cannot miss an event.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Sockets are asked in turn, so one that hangs must not hold the others for long.
+/// Entries looked at in one search, those nearest the top first; and so the most sockets that are asked at once.
+const ENTRIES: usize = 512;
+
+/// After this, a socket that hangs counts as one that failed.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest pause before a socket that failed is asked again.
@@ -36,61 +39,70 @@ pub trait OtherPlugins: Send + Sync {
 struct Socket {
     /// Tells it from an earlier one of the same name.
     made: SystemTime,
-    pause: Duration,
-    /// `None` once it is registered.
-    due: Option<Instant>,
+    /// The one task that asks it, so that it holds up no other. A set, since that ends its tasks when dropped.
+    asking: JoinSet<()>,
 }
 
 impl Csi {
     /// Registers drivers as they come and go, and keeps the cluster told of them and their volumes, for ever.
     pub async fn run(self: Arc<Csi>, others: Arc<dyn OtherPlugins>) {
         let mut known: BTreeMap<PathBuf, Socket> = BTreeMap::new();
-        // The uid of the Node that has heard all: one that is made anew has lost its labels and its CSINode.
-        let mut announced_to = None;
         loop {
             let found = sockets(&self.root.join(FOLDER));
-            known.retain(|path, socket| {
-                let stays = found.get(path) == Some(&socket.made);
-                if !stays {
-                    others.remove(path);
-                }
-                if !stays && self.drivers.lock().remove(path).is_some() {
-                    announced_to = None;
-                }
-                stays
-            });
-            for (path, made) in found {
-                let now = Instant::now();
-                let socket =
-                    known.entry(path.clone()).or_insert(Socket { made, pause: LOOK_EVERY, due: Some(now) });
-                if socket.due.take_if(|due| *due <= now).is_none() {
-                    continue;
-                }
-                let registered = tokio::time::timeout(REGISTER_TIMEOUT, self.register(&path, &*others)).await;
-                if let Err(error) = registered.unwrap_or_else(|late| Err(CsiError::Unmet(late.to_string()))) {
-                    tracing::warn!(socket = %path.display(), %error, "plug-in is not registered");
-                    others.remove(&path);
-                    if self.drivers.lock().remove(&path).is_some() {
-                        announced_to = None;
-                    }
-                    socket.due = Some(Instant::now() + socket.pause);
-                    socket.pause = (socket.pause * 2).min(RETRY_MAX);
+            for (path, mut socket) in std::mem::take(&mut known) {
+                if found.get(&path) == Some(&socket.made) {
+                    known.insert(path, socket);
+                } else {
+                    socket.asking.shutdown().await;
+                    self.forget(&path, &*others).await;
                 }
             }
-            if let Err(error) = self.catch_up(&mut announced_to).await {
+            for (path, made) in found {
+                known.entry(path).or_insert_with_key(|path| {
+                    let mut asking = JoinSet::new();
+                    asking.spawn(self.clone().ask_until_registered(path.clone(), others.clone()));
+                    Socket { made, asking }
+                });
+            }
+            if let Err(error) = self.catch_up().await {
                 tracing::debug!(%error, "the cluster does not know of CSI drivers and volumes yet");
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
-    async fn catch_up(&self, announced_to: &mut Option<String>) -> Result<(), CsiError> {
+    async fn ask_until_registered(self: Arc<Csi>, socket: PathBuf, others: Arc<dyn OtherPlugins>) {
+        let mut pause = LOOK_EVERY;
+        loop {
+            let error = match tokio::time::timeout(REGISTER_TIMEOUT, self.register(&socket, &*others)).await {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => error.to_string(),
+                Err(late) => late.to_string(),
+            };
+            tracing::warn!(socket = %socket.display(), error, "plug-in is not registered");
+            self.forget(&socket, &*others).await;
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MAX);
+        }
+    }
+
+    async fn forget(&self, socket: &Path, others: &dyn OtherPlugins) {
+        others.remove(socket);
+        let mut announced_to = self.announced_to.lock().await;
+        if self.drivers.lock().remove(socket).is_some() {
+            *announced_to = None;
+        }
+    }
+
+    async fn catch_up(&self) -> Result<(), CsiError> {
         let Some(node) = self.node.borrow().clone() else { return Ok(()) };
+        let mut announced_to = self.announced_to.lock().await;
         if *announced_to != node.metadata.uid {
             *self.reported.lock().await = None;
             self.announce_drivers().await?;
             announced_to.clone_from(&node.metadata.uid);
         }
+        drop(announced_to);
         self.report_in_use().await
     }
 
@@ -105,8 +117,13 @@ impl Csi {
             }
             check(&info).map_err(CsiError::Unmet)?;
             let driver = Driver::ask(&self.root, &info.name, endpoint).await?;
+            let mut announced_to = self.announced_to.lock().await;
             self.drivers.lock().insert(socket.to_owned(), Arc::new(driver));
-            self.announce_drivers().await
+            // A driver that the cluster refuses must be gone before the next is announced, or that would fail too.
+            self.announce_drivers().await.inspect_err(|_| {
+                self.drivers.lock().remove(socket);
+                *announced_to = None;
+            })
         };
         let added = added.await;
         let error = added.as_ref().err().map(ToString::to_string).unwrap_or_default();
@@ -119,13 +136,22 @@ impl Csi {
     }
 }
 
-fn sockets(folder: &Path) -> BTreeMap<PathBuf, SystemTime> {
-    let socket = |entry: std::fs::DirEntry| {
-        let meta = entry.metadata().ok().filter(|meta| meta.file_type().is_socket())?;
-        let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        (!hidden).then_some((entry.path(), meta.modified().ok()?))
-    };
-    std::fs::read_dir(folder).into_iter().flatten().flatten().filter_map(socket).collect()
+/// What is hidden is passed over, and links are not followed.
+fn sockets(top: &Path) -> BTreeMap<PathBuf, SystemTime> {
+    let (mut found, mut folders, mut left) = (BTreeMap::new(), VecDeque::from([top.to_owned()]), ENTRIES);
+    while let Some(folder) = folders.pop_front() {
+        for entry in std::fs::read_dir(folder).into_iter().flatten().flatten().take(left) {
+            left -= 1;
+            let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+            let Some(meta) = entry.metadata().ok().filter(|_| !hidden) else { continue };
+            if meta.is_dir() {
+                folders.push_back(entry.path());
+            } else if meta.file_type().is_socket() {
+                found.extend(meta.modified().map(|made| (entry.path(), made)));
+            }
+        }
+    }
+    found
 }
 
 /// Whether this is a plug-in that we can talk to. Its name becomes that of a folder.

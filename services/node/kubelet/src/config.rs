@@ -88,6 +88,12 @@ pub struct PodSettings {
     /// One by one is upstream's habit; a few keep a slow registry from holding up all others.
     pub max_parallel_image_pulls: NonZeroUsize,
     pub swap_behavior: SwapBehavior,
+    /// A CredentialProviderConfig, or a folder of them (KEP-2133). Upstream has this and the next as flags.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_credential_provider_config: Option<PathBuf>,
+    /// The folder of the programs that it names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_credential_provider_bin_dir: Option<PathBuf>,
 }
 
 /// Whether pods may use the machine's swap.
@@ -106,6 +112,8 @@ impl Default for PodSettings {
             pod_pids_limit: None,
             max_parallel_image_pulls: const { NonZeroUsize::new(4).unwrap() },
             swap_behavior: SwapBehavior::NoSwap,
+            image_credential_provider_config: None,
+            image_credential_provider_bin_dir: None,
         }
     }
 }

@@ -15,6 +15,7 @@
 
 mod admission;
 mod cluster;
+mod collectors;
 mod config;
 mod events;
 mod eviction;
@@ -73,6 +74,8 @@ pub enum KubeletError {
     Settings(&'static str),
     #[error("{0:#}")]
     Hardware(anyhow::Error),
+    #[error("image credential providers: {0:#}")]
+    CredentialProviders(anyhow::Error),
     #[error("cgroups are not usable")]
     Cgroups(#[source] io::Error),
     #[error(transparent)]
@@ -95,8 +98,10 @@ impl Kubelet {
     /// The runtime must answer. Pods that run already are recognised and left alone.
     pub async fn run(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletError> {
         config.machine.check().map_err(KubeletError::Settings)?;
+        let credential_providers = images::providers::load(&config.root_dir, &config.pods)
+            .map_err(KubeletError::CredentialProviders)?;
         let logs = config.root_dir.join("logs/pods");
-        for path in [config.root_dir.join("pods"), logs.clone()] {
+        for path in [config.root_dir.join("pods"), logs.clone(), config.root_dir.join(collectors::LINKS)] {
             std::fs::create_dir_all(&path).map_err(|cause| KubeletError::Folder { path, cause })?;
         }
         // Volumes are open to every user, for containers' sake; the machine's own users must not get that far.
@@ -155,6 +160,7 @@ impl Kubelet {
             runtime,
             ledger: Default::default(),
             image_access,
+            credential_providers,
             pulls: Semaphore::new(config.pods.max_parallel_image_pulls.get()),
             sandbox_starts: Semaphore::new(shared::SANDBOX_STARTS),
             config,

@@ -17,6 +17,7 @@ use crate::eviction::PressureWatch;
 use crate::gc::images::UnusedImages;
 use crate::hardware::Hardware;
 use crate::images::access::Access;
+use crate::images::providers::Provider;
 use crate::lifecycle::observed::Observed;
 use crate::pod::PodExt;
 use crate::resources::cgroups::Cgroups;
@@ -41,6 +42,7 @@ pub struct Shared {
     pub runtime: Features,
     pub ledger: Ledger,
     pub image_access: Access,
+    pub credential_providers: Vec<Provider>,
     /// Turns for pulls, and for new sandboxes.
     pub pulls: Semaphore,
     pub sandbox_starts: Semaphore,

@@ -11,8 +11,20 @@ use crate::{VolumeError, file_error};
 /// Where a stock kubelet has its folder, and so where the manifests of all CSI drivers look for it.
 pub const STOCK_ROOT: &str = "/var/lib/kubelet";
 
-/// What a pod means by `path`: [`STOCK_ROOT`] stands for `root`, this kubelet's folder.
+/// Where a stock node has [`LOG_FOLDERS`], and so where log collectors look for them.
+pub const STOCK_LOGS: &str = "/var/log";
+
+/// Containers' logs, and links to them. Ours are in `logs` of the kubelet's folder.
+pub const LOG_FOLDERS: [&str; 2] = ["pods", "containers"];
+
+/// What a pod means by `path`: [`STOCK_ROOT`] stands for `root`, this kubelet's folder, and a stock node's
+/// [`LOG_FOLDERS`] for this one's.
 pub fn on_this_node(root: &Path, path: &Path) -> PathBuf {
+    if let Ok(below) = path.strip_prefix(STOCK_LOGS)
+        && LOG_FOLDERS.iter().any(|folder| below.starts_with(folder))
+    {
+        return root.join("logs").join(below);
+    }
     match path.strip_prefix(STOCK_ROOT) {
         Ok(below) if !path.starts_with(root) => root.join(below),
         _ => path.to_owned(),

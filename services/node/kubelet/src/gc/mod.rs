@@ -22,7 +22,7 @@ use crate::pods::Pods;
 use crate::shared::Shared;
 use crate::translate::container::log_path;
 use crate::translate::sandbox::log_folder;
-use crate::{logs, stats};
+use crate::{collectors, logs, stats};
 
 /// Housekeeping intervals between two collections: upstream's minute.
 const COLLECT_EVERY: u32 = 6;
@@ -50,6 +50,9 @@ pub async fn run(shared: Arc<Shared>, pods: Pods) {
         }
         if let Err(error) = remove_orphans(&shared, &pods).await {
             tracing::warn!(%error, "folders of pods that are gone stay");
+        }
+        if let Err(error) = collectors::tidy(&shared.config.root_dir, &pods) {
+            tracing::warn!(%error, "links to logs that are gone stay");
         }
         tokio::time::sleep(config.interval() * COLLECT_EVERY).await;
     }

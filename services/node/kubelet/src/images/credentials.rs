@@ -12,9 +12,10 @@ struct DockerConfig {
     auths: BTreeMap<String, DockerAuth>,
 }
 
-#[derive(Default, Deserialize)]
+/// One registry's entry.
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
-struct DockerAuth {
+pub struct DockerAuth {
     username: String,
     password: String,
     /// `username:password` in base64.
@@ -28,7 +29,12 @@ pub fn of(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
         Some(new) => serde_json::from_slice::<DockerConfig>(&new.0).ok().map(|config| config.auths),
         None => file(".dockercfg").and_then(|old| serde_json::from_slice(&old.0).ok()),
     };
-    let fitting = entries.unwrap_or_default().into_iter().rev().filter(|(key, _)| covers(key, repository));
+    fitting(entries.unwrap_or_default(), repository)
+}
+
+/// Those of `entries` that are for `repository`, the most specific first.
+pub fn fitting(entries: BTreeMap<String, DockerAuth>, repository: &str) -> Vec<AuthConfig> {
+    let fitting = entries.into_iter().rev().filter(|(key, _)| covers(key, repository));
     fitting.map(|(_, entry)| entry.decoded()).collect()
 }
 
@@ -43,7 +49,8 @@ impl DockerAuth {
     }
 }
 
-fn covers(key: &str, repository: &str) -> bool {
+/// Whether an entry of this name is for `repository`.
+pub fn covers(key: &str, repository: &str) -> bool {
     let key = key.trim_start_matches("https://").trim_start_matches("http://");
     let (pattern, prefix) = key.split_once('/').unwrap_or((key, ""));
     let pattern =

@@ -1,9 +1,10 @@
 //! Whether an image is there and the pod may use it, and getting it otherwise ("Images" in the documentation).
 //!
-//! Not here: credential provider plug-ins, and removing images.
+//! Not here: removing images.
 
 pub mod access;
 mod credentials;
+pub mod providers;
 pub mod volume;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -68,21 +69,37 @@ pub async fn presence(
     Ok(Presence::MustPull)
 }
 
-/// Fetches an image, with the pod's credentials for its registry if it has some, else with none.
+/// Fetches an image: with the pod's credentials for its registry, then with the node's; with none if there are none.
 pub async fn pull(shared: &Shared, pod: &Pod, image: &str) -> Result<(), String> {
     let repository = repository(image);
-    let credentials = credentials_of(shared, pod, image).await;
+    let own = credentials_of(shared, pod, image).await;
+    let (mut of_node, mut remarks) = (Vec::new(), Vec::new());
+    for provider in &shared.credential_providers {
+        match provider.credentials(&repository, shared.config.clock.monotonic()).await {
+            Ok(found) => of_node.extend(found),
+            Err(error) => {
+                tracing::warn!(provider = provider.name, image, "credential provider failed: {error:#}");
+                remarks.push(format!("; credential provider {} failed, see the node's log", provider.name));
+            }
+        }
+    }
+    // What the registry is shown, and what later pods must have: nothing, where the node's credentials did it.
+    let mut tries: Vec<_> = own.iter().map(|auth| (Some(auth), Some(auth))).collect();
+    tries.extend(of_node.iter().map(|auth| (Some(auth), None)));
+    if tries.is_empty() {
+        tries.push((None, None));
+    }
     let mut failure = String::new();
-    for auth in credentials.iter().map(Some).chain(credentials.is_empty().then_some(None)) {
-        shared.image_access.begin(&repository, auth)?;
-        let pulled = shared.cri.pull_image(image, auth.cloned()).await;
-        shared.image_access.finish(&repository, auth, pulled.as_deref().ok())?;
+    for (shown, needed) in tries {
+        shared.image_access.begin(&repository, needed)?;
+        let pulled = shared.cri.pull_image(image, shown.cloned()).await;
+        shared.image_access.finish(&repository, needed, pulled.as_deref().ok())?;
         match pulled {
             Ok(_) => return Ok(()),
             Err(error) => failure = error.message,
         }
     }
-    Err(failure)
+    Err(failure + &remarks.concat())
 }
 
 async fn credentials_of(shared: &Shared, pod: &Pod, image: &str) -> Vec<AuthConfig> {

@@ -194,6 +194,7 @@ fn needed(method: &Method, path: &str) -> Needed {
     match path.split('/').nth(1).unwrap_or_default() {
         "stats" => (verb, &["stats"]),
         "metrics" => (verb, &["metrics"]),
+        "configz" => (verb, &["configz", "proxy"]),
         "pods" | "runningpods" => (verb, &["pods", "proxy"]),
         // A WebSocket begins with a GET. Upstream goes by the method, and so lets whoever may read run commands.
         "exec" | "attach" | "portForward" => ("create", &["proxy"]),
@@ -212,6 +213,7 @@ mod tests {
             (Method::GET, "/metrics", "get metrics"),
             (Method::GET, "/metrics/cadvisor", "get metrics"),
             (Method::GET, "/metricsandmore", "get proxy"),
+            (Method::GET, "/configz", "get configz proxy"),
             (Method::GET, "/runningpods/", "get pods proxy"),
             (Method::GET, "/containerLogs/metrics/a/b", "get proxy"),
             (Method::GET, "/exec/a/b/c", "create proxy"),

@@ -3,6 +3,7 @@
 //! `access` says who may call; `/healthz` alone is open. Start at [`router`].
 
 mod access;
+mod configz;
 mod connections;
 mod spdy;
 mod streams;
@@ -80,6 +81,7 @@ pub async fn start(shared: Arc<Shared>, pods: Pods) -> Result<std::net::SocketAd
 
 fn router(app: App) -> Router {
     Router::new()
+        .route("/configz", get(async |State(app): State<App>| axum::Json(configz::page(&app.shared.config))))
         .route("/pods", get(list_pods))
         .route("/runningpods/", get(list_pods))
         .route("/stats/summary", get(summary))

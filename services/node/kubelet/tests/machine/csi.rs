@@ -14,8 +14,12 @@ const CSI_NODE: &str = "/apis/storage.k8s.io/v1/csinodes/n1";
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 
 pub async fn a_driver_serves_pods_and_gets_its_volumes_back(rig: &mut Rig) {
+    // Sockets that never answer. Asked in turn, they would outlast the test's patience.
+    let hung = [1, 2, 3, 4, 5].map(|n| rig.config.root_dir.join(format!("plugins_registry/{n}.sock")));
+    let _listeners = hung.each_ref().map(|path| std::os::unix::net::UnixListener::bind(path).unwrap());
     let driver = Driver::serve(&rig.config.root_dir, &rig.folder("disks"));
     registers(rig, &driver).await;
+    hung.iter().try_for_each(fs::remove_file).unwrap();
     let uid = mounts_once_attached(rig, &driver).await;
     tokio::join!(grows(rig, &driver), serves_inline_volumes(rig, &driver));
     is_cleaned_up_after_a_restart(rig, &driver, &uid).await;

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use crate::rig::unmount;
 
 pub const NAME: &str = "disk.example.com";
-pub const SOCKET: &str = "plugins_registry/disk.sock";
+pub const SOCKET: &str = "plugins_registry/example/disk.sock";
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -35,6 +35,7 @@ pub struct Driver {
 impl Driver {
     pub fn serve(root: &Path, disks: &Path) -> Arc<Driver> {
         let driver = Arc::new(Driver { root: root.into(), disks: disks.into(), ..Driver::default() });
+        fs::create_dir_all(root.join(SOCKET).parent().unwrap()).unwrap();
         let listener = UnixListener::bind(root.join(SOCKET)).unwrap();
         let incoming = futures::stream::poll_fn(move |cx| {
             listener.poll_accept(cx).map_ok(|(stream, _)| stream).map(Some)

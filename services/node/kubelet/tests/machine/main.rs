@@ -22,7 +22,8 @@ use crate::rig::Rig;
 #[test]
 fn a_node_looks_after_its_volumes_and_its_machine() {
     assert!(is_root(), "namespaces and containerd need root");
-    let first = "ip link set lo up && mount --make-rshared / && mount -t tmpfs tmpfs /run && ";
+    let first = "ip link set lo up && mount --make-rshared / && mount -t tmpfs tmpfs /run && \
+                 mount -t tmpfs tmpfs /var/log && ";
     if let Some(status) = alone("a_node_looks_after_its_volumes_and_its_machine", &["--net"], first).unwrap()
     {
         return assert!(status.success());
@@ -42,6 +43,8 @@ async fn cases(rig: &mut Rig) {
         volumes::claims_keep_their_data_until_it_is_to_be_deleted(rig),
         volumes::mounts_show_what_they_should_and_no_more(rig),
         server::figures_are_served_to_whoever_may_read_them(rig),
+        server::settings_are_shown_in_upstreams_words(rig),
+        server::a_collector_finds_logs_in_var_log(rig),
     );
     server::a_large_log_is_rotated(rig).await;
     csi::a_driver_serves_pods_and_gets_its_volumes_back(rig).await;

@@ -4,7 +4,7 @@ use base_net::pki::{Profile, YEAR};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::rig::{DEFAULT, NODE, Rig};
+use crate::rig::{DEFAULT, NODE, Rig, pod};
 
 pub const API_SERVER: Who<'static> = Who::Certificate("kube-apiserver-kubelet-client", "none");
 
@@ -71,6 +71,56 @@ pub async fn figures_are_served_to_whoever_may_read_them(rig: &Rig) {
         assert!(page.lines().any(|line| line.starts_with(start) && line.contains(part)), "{start} in {page}");
     }
     rig.delete_pod("busy").await;
+}
+
+pub async fn settings_are_shown_in_upstreams_words(rig: &Rig) {
+    assert_eq!(get(rig, Who::Nobody, "/configz").await.0, 401);
+    let page: Value = get(rig, API_SERVER, "/configz").await.1.parse().unwrap();
+    for (name, expected) in [
+        ("clusterDNS", json!(["10.96.0.10"])),
+        ("maxParallelImagePulls", json!(4)),
+        ("cpuManagerPolicy", json!("none")),
+        ("evictionPressureTransitionPeriod", json!("5m")),
+        ("systemReserved", json!({ "memory": "67108864" })),
+    ] {
+        assert_eq!(page["kubeletconfig"][name], expected, "{page}");
+    }
+}
+
+pub async fn a_collector_finds_logs_in_var_log(rig: &Rig) {
+    std::fs::write("/var/log/syslog", "booted").unwrap();
+    let places = [
+        ("all", "/var/log", "/var/log"),
+        ("pods", "/var/log/pods", "/own/pods"),
+        ("links", "/var/log/containers/", "/own/containers"),
+    ];
+    let volumes = places
+        .map(|(name, path, _)| json!({ "name": name, "hostPath": { "path": path, "type": "Directory" } }));
+    let mounts = places.map(|(name, _, at)| json!({ "name": name, "mountPath": at, "readOnly": true }));
+    let uid =
+        rig.create_pod("collector", json!({ "volumes": volumes }), json!({ "volumeMounts": mounts })).await;
+    assert_eq!(rig.sh("collector", "echo ahoy > /proc/1/fd/1; cat /var/log/syslog").await, "booted");
+    let id = rig.field(&pod("collector"), "/status/containerStatuses/0/containerID").await;
+    let id = id.as_str().unwrap().trim_start_matches("containerd://");
+    let (link, file) = (
+        format!("containers/collector_default_main-{id}.log"),
+        format!("pods/default_collector_{uid}/main/0.log"),
+    );
+    let script =
+        format!("cat /var/log/{link} /var/log/{file} /own/{link} /own/{file} | grep -c 'stdout F ahoy'");
+    rig.eventually("the line is read in every way", async || rig.sh("collector", &script).await == "4").await;
+    assert!(rig.sh("collector", "touch /var/log/pods/x").await.contains("Read-only"));
+    assert_eq!(
+        std::fs::read_dir("/var/log/pods").unwrap().count(),
+        0,
+        "the machine's own folder stays empty"
+    );
+
+    let link = rig.config.root_dir.join("logs").join(link);
+    std::fs::remove_file(&link).unwrap();
+    rig.eventually("a missing link is made", async || link.exists()).await;
+    rig.delete_pod("collector").await;
+    rig.eventually("the link goes with the log", async || !link.is_symlink()).await;
 }
 
 pub async fn a_large_log_is_rotated(rig: &Rig) {

@@ -1,16 +1,44 @@
 //! Pulls from a registry that wants a password, images from tars, images as volumes.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::StatusCode;
 use node_runtime::images::demo_of_this_machine;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use super::node::{Node, eventually, idle};
 
+/// The shell as the credential provider of `*.cloud.test`. It notes what it is asked.
+pub const PROVIDERS: &str = r#"
+apiVersion: kubelet.config.k8s.io/v1
+kind: CredentialProviderConfig
+providers:
+- name: sh
+  apiVersion: credentialprovider.kubelet.k8s.io/v1
+  matchImages: ["*.cloud.test"]
+  defaultCacheDuration: 12h
+  args: [-c, 'cat >> /run/node/asked; echo "$ANSWER"']
+  env:
+  - name: ANSWER
+    value: >
+      {"apiVersion": "credentialprovider.kubelet.k8s.io/v1", "kind": "CredentialProviderResponse",
+      "cacheKeyType": "Registry", "auth": {"eu.cloud.test": {"username": "user", "password": "word"}}}
+"#;
+
+/// The repositories that a registry was asked for, and those that it does not answer for yet.
+#[derive(Default)]
+struct Gate {
+    asked: BTreeSet<String>,
+    held: BTreeSet<String>,
+}
+
 pub async fn a_private_image_is_for_those_with_its_secret(node: &Node) {
-    start_registry(node).await;
+    start_registry(node, "registry.test", 2).await;
     let config = json!({ "auths": { "registry.test": { "username": "user", "password": "word" } } });
     let data = json!({ ".dockerconfigjson": BASE64_STANDARD.encode(config.to_string()) });
     node.api
@@ -26,6 +54,41 @@ pub async fn a_private_image_is_for_those_with_its_secret(node: &Node) {
     node.run("colleague", idle(image("Never"), with_key)).await;
     node.waits("stranger", "ImagePullBackOff").await;
     node.waits("sly", "ErrImageNeverPull").await;
+}
+
+pub async fn pulls_run_side_by_side_with_the_nodes_credentials(node: &Node) {
+    let gate = start_registry(node, "eu.cloud.test", 4).await;
+    let names = ["pull-a", "pull-b", "pull-c", "pull-d", "pull-e"];
+    gate.send_modify(|gate| gate.held = names.map(str::to_owned).into());
+    let spec = |name: &str, policy: &str| {
+        idle(json!({ "image": format!("eu.cloud.test/{name}:4"), "imagePullPolicy": policy }), json!({}))
+    };
+    for name in names {
+        node.create(name, spec(name, "Always")).await;
+    }
+    let have_begun = async |count: usize| {
+        eventually("pulls begin", async || gate.borrow().asked.len() >= count).await;
+        // Time for one too many to show.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert_eq!(gate.borrow().asked.len(), count);
+    };
+    have_begun(3).await;
+    let first = gate.borrow().asked.first().unwrap().clone();
+    gate.send_modify(|gate| gate.held.retain(|name| *name != first));
+    node.ready(&first).await;
+    have_begun(4).await;
+    gate.send_modify(|gate| gate.held.clear());
+    // What the node's credentials have brought is every pod's.
+    node.create("pull-not", spec(&first, "Never")).await;
+    futures::future::join_all(names.into_iter().chain(["pull-not"]).map(async |name| {
+        node.ready(name).await;
+        node.begin_deletion(name, 0).await;
+        node.gone(name).await;
+    }))
+    .await;
+    let asked: Value = node.shell("cat asked").parse().expect("one question for all pulls");
+    assert_eq!(asked["kind"], "CredentialProviderRequest");
+    assert!(names.iter().any(|name| asked["image"] == format!("eu.cloud.test/{name}")), "{asked}");
 }
 
 pub async fn an_image_is_a_volume(node: &Node) {
@@ -58,12 +121,17 @@ pub async fn an_image_is_a_volume(node: &Node) {
     eventually("the view goes with its pod", async || node.shell(&list).is_empty()).await;
 }
 
-/// Serves `demo:2` as any image of `registry.test`.
-async fn start_registry(node: &Node) {
-    let folder = node.folder.join("registry");
-    demo_of_this_machine(2).await.unwrap().write_to(&folder).unwrap();
-    let index: Value = node.shell("cd registry && tar -xf demo-2.tar && cat index.json").parse().unwrap();
+/// Serves a version of `demo` as any image of `host`.
+async fn start_registry(node: &Node, host: &str, version: u32) -> watch::Sender<Gate> {
+    let folder = node.folder.join(host);
+    demo_of_this_machine(version).await.unwrap().write_to(&folder).unwrap();
+    let index: Value = node.shell(&format!("cd {host} && tar -xf *.tar && cat index.json")).parse().unwrap();
+    let gate = watch::Sender::new(Gate::default());
+    let handle = gate.clone();
     let answer = move |request: Request| async move {
+        let repository = request.uri().path().split('/').nth(2).unwrap().to_owned();
+        gate.send_modify(|gate| gate.asked.extend([repository.clone()]));
+        gate.subscribe().wait_for(|gate| !gate.held.contains(&repository)).await.unwrap();
         let password = format!("Basic {}", BASE64_STANDARD.encode("user:word"));
         if request.headers().get("authorization").is_none_or(|given| *given != password) {
             return (StatusCode::UNAUTHORIZED, [("www-authenticate", "Basic realm=\"test\"")])
@@ -77,6 +145,7 @@ async fn start_registry(node: &Node) {
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    node.write("certs.d/registry.test/hosts.toml", &format!("server = \"{url}\"\n[host.\"{url}\"]\n"));
+    node.write(&format!("certs.d/{host}/hosts.toml"), &format!("server = \"{url}\"\n[host.\"{url}\"]\n"));
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
+    handle
 }

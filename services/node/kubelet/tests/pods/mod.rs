@@ -42,6 +42,8 @@ fn pods_get_what_they_ask_for() {
             images::an_image_is_a_volume(node).boxed_local(),
         ])
         .await;
+        // Alone, since it takes every turn to pull.
+        images::pulls_run_side_by_side_with_the_nodes_credentials(node).await;
         // Alone, since it fills the node.
         resources::a_full_node_defers_refuses_and_preempts(node).await;
     });

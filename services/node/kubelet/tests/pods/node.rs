@@ -93,8 +93,12 @@ impl Node {
         config.capacity.memory_bytes = 4 << 30;
         config.pods.swap_behavior = serde_json::from_value(json!("LimitedSwap")).unwrap();
         config.pods.pod_pids_limit = Some(500);
+        config.pods.max_parallel_image_pulls = 3.try_into().unwrap();
+        config.pods.image_credential_provider_config = Some(folder.join("providers.yaml"));
+        config.pods.image_credential_provider_bin_dir = Some("/bin".into());
         let cri = Cri::connect(&config.cri_socket).unwrap();
         let node = Node { folder, api, cri, clock, config, kubelet: Mutex::default() };
+        node.write("providers.yaml", super::images::PROVIDERS);
         // A second runtime, which leaves word of whom it ran; and a disk for pods' folders that is soon full.
         node.write("bin/crun", "#!/bin/sh\necho \"$@\" >> /run/node/crun.log\nexec runc \"$@\"\n");
         node.shell(

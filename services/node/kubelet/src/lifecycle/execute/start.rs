@@ -15,7 +15,6 @@ use node_volumes::{MountRequest, Mounted, Sources};
 
 use super::{RETRY_S, field, hooks, pull, trouble};
 use crate::events::Kind;
-use crate::hardware;
 use crate::images::{Wanted, volume};
 use crate::lifecycle::observed::{Observed, Sandbox};
 use crate::lifecycle::restart;
@@ -25,6 +24,7 @@ use crate::shared::Shared;
 use crate::translate::container::{self, chain};
 use crate::translate::env::{self, Lookup};
 use crate::translate::{env_file, sandbox};
+use crate::{collectors, hardware};
 
 /// For a ConfigMap or a Secret; after that the API server counts as away.
 const READ_WITHIN: Duration = Duration::from_secs(10);
@@ -66,6 +66,7 @@ pub async fn start(
         worker.memory.lock().created(&id, &container, after);
         shared.cri.start_container(&id).await.map_err(|error| ("RunContainerError", error.message))?;
         tell(Kind::Normal, "Started", "Container started");
+        collectors::link(&shared.config.root_dir, pod, name, attempt, &id);
         hardware::started(&shared, pool).await;
         Ok::<_, (&str, String)>(id)
     };
@@ -133,7 +134,7 @@ async fn configure(
             .ok_or_else(|| format!("unable to find target container {name}"))
     });
     let users = super::sandbox::users(shared, pod)?;
-    let mut config = container::config(&container::Start {
+    let start = container::Start {
         pod,
         container,
         attempt,
@@ -147,7 +148,10 @@ async fn configure(
         target_id: target.transpose()?.map(|one| one.id.clone()),
         users: users.clone(),
         host: shared.host(pod),
-    })?;
+    };
+    let mut config = container::config(&start)?;
+    collectors::add_mounts(&shared.config.root_dir, &start, &mut config.mounts)
+        .map_err(|cause| format!("failed to make the log folders in /var/log: {cause}"))?;
     // Files keep the owners that the pod knows them by.
     let users = users.unwrap_or_default();
     for mount in &mut config.mounts {

@@ -1,0 +1,56 @@
+//! `/configz`: this kubelet's settings in the shape of a KubeletConfiguration, which scanners and upstream's tests read.
+
+use serde_json::{Value, json};
+
+use crate::config::Config;
+
+/// The sections `pods` and `machine` as they were read, and what else the kubelet was told or always does.
+pub fn page(config: &Config) -> Value {
+    let mut all = json!({
+        "apiVersion": "kubelet.config.k8s.io/v1beta1",
+        "kind": "KubeletConfiguration",
+        "address": config.serving.listen.ip(),
+        "port": config.serving.listen.port(),
+        "readOnlyPort": 0,
+        "authentication": { "anonymous": { "enabled": false }, "webhook": { "enabled": true } },
+        "authorization": { "mode": "Webhook" },
+        "cgroupDriver": "cgroupfs",
+        "cgroupRoot": config.cgroup_root,
+        "cgroupsPerQOS": true,
+        "clusterDNS": config.cluster_dns,
+        "clusterDomain": config.cluster_domain,
+        "containerRuntimeEndpoint": format!("unix://{}", config.cri_socket.display()),
+        "failSwapOn": false,
+        "maxPods": config.capacity.pods,
+        "memorySwap": { "swapBehavior": config.pods.swap_behavior },
+        "podLogsDir": config.root_dir.join("logs/pods").to_string_lossy(),
+        "resolvConf": config.resolv_conf.to_string_lossy(),
+        "serializeImagePulls": config.pods.max_parallel_image_pulls.get() == 1,
+        "staticPodPath": config.root_dir.join(&config.pods.static_pod_path).to_string_lossy(),
+    });
+    for section in [serde_json::to_value(&config.pods), serde_json::to_value(&config.machine)] {
+        let Ok(Value::Object(section)) = section.map(as_go_reads_it) else { continue };
+        for (name, value) in section {
+            if all.get(&name).is_none() && name != "swapBehavior" {
+                all[name] = value;
+            }
+        }
+    }
+    // Upstream spells this policy in lower case, and the memory manager's not.
+    all["cpuManagerPolicy"] = all["cpuManagerPolicy"].as_str().map(str::to_lowercase).into();
+    json!({ "kubeletconfig": all })
+}
+
+/// Without what is not set, and with durations such as `1m30s` in place of ISO 8601's `PT1M30S`.
+fn as_go_reads_it(value: Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let set = fields.into_iter().filter(|(_, value)| !value.is_null());
+            set.map(|(name, value)| (name, as_go_reads_it(value))).collect()
+        }
+        Value::String(text) if text.starts_with("PT") && text.parse::<jiff::SignedDuration>().is_ok() => {
+            text.trim_start_matches("PT").to_lowercase().into()
+        }
+        other => other,
+    }
+}
