@@ -100,17 +100,20 @@ pub async fn read(
         file.seek(SeekFrom::Start(at)).await?;
     }
     let mut left = wanted.limit_bytes.unwrap_or(usize::MAX);
+    // The file may grow while it is read, and only a follower wants more than the lines asked for.
+    let mut lines_left = wanted.tail_lines.filter(|_| !wanted.follow).unwrap_or(usize::MAX);
     let mut reader = BufReader::new(file);
     let (mut line, mut continued) = (Vec::new(), false);
     loop {
         // Asked before reading: what was written until then is read below.
         let more_to_come = wanted.follow && more();
         let was_rotated = wanted.follow && is_replaced(path, reader.get_ref()).await;
-        loop {
+        while lines_left > 0 {
             let complete = next_line(&mut reader, &mut line).await?;
             if !complete {
                 break;
             }
+            lines_left -= 1;
             if let Some(mut out) = render(&line, wanted, &mut continued) {
                 out.truncate(left);
                 left -= out.len();
@@ -324,6 +327,28 @@ mod tests {
         check(LOG, parts, "2026-11-30T21:00:02.000000000Z three\n").await;
         let many: String = (0..20_000).map(|n| format!("2026-11-30T21:00:00Z stdout F {n}\n")).collect();
         check(&many, tail(2), "19998\n19999\n").await;
+    }
+
+    #[tokio::test]
+    async fn a_tail_grows_only_for_a_follower() {
+        for (follow, expected) in [(false, 3), (true, 4)] {
+            let mut file = tempfile::NamedTempFile::new().unwrap();
+            let line = "2026-11-30T21:00:00Z stdout F one\n";
+            io::Write::write_all(&mut file, line.repeat(5).as_bytes()).unwrap();
+            let path = file.path().to_owned();
+            // With room for one line, the reader cannot be at the end when the first arrives.
+            let (to, mut from) = mpsc::channel(1);
+            let wanted = Wanted { follow, tail_lines: Some(3), ..Wanted::default() };
+            let reader = tokio::spawn(async move { read(&path, &wanted, || false, &to).await });
+            from.recv().await.unwrap();
+            io::Write::write_all(&mut file, line.as_bytes()).unwrap();
+            let mut lines = 1;
+            while from.recv().await.is_some() {
+                lines += 1;
+            }
+            assert_eq!(lines, expected, "follow: {follow}");
+            reader.await.unwrap().unwrap();
+        }
     }
 
     #[tokio::test]
