@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::hosted::Hosted;
+use crate::rpc::clipped;
 use crate::{Assignment, Config, join_tokens};
 
 /// The ledger's collection: the API has no name for it.
@@ -39,6 +40,9 @@ const DRAINING: &str = "draining";
 /// Lines that a cluster keeps for its receipt. A pool that was resized every day for years has more; the
 /// receipt's purpose is what existed at the end, and the newest lines have that.
 const LINES: usize = 1000;
+
+/// A tenant can ask for any number, and a report has to fit into one message.
+const BALANCERS_REPORTED: usize = 100;
 
 /// A machine's token: it boots within minutes, or is replaced.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
@@ -229,12 +233,13 @@ impl Seat {
             load_balancers: status
                 .balancers
                 .iter()
+                .take(BALANCERS_REPORTED)
                 .map(|one| LoadBalancerReport {
                     id: one.id.clone(),
                     service: one.service.clone(),
                     addresses: one.addresses.iter().map(ToString::to_string).collect(),
                     hostname: one.hostname.clone().unwrap_or_default(),
-                    message: one.message.clone(),
+                    message: clipped(&one.message),
                 })
                 .collect(),
             draining: status.draining,
@@ -258,7 +263,7 @@ impl Seat {
         let drained = |status: &Status| status.draining && status.left == 0;
         let is_drained = tokio::time::timeout(DRAIN_WAIT, status.wait_for(drained)).await.is_ok();
         let (entries, _) = books.load().await?;
-        let message = status.borrow().message.clone();
+        let message = clipped(&status.borrow().message);
         // The books decide; the loop may only not have come to look at them yet.
         let left = match (entries.len(), is_drained) {
             (0, true) => 0,
@@ -284,10 +289,10 @@ fn pool_report(status: &cloud_controllers::PoolStatus) -> NodePoolReport {
                 name: one.name.clone(),
                 state: one.step.as_str().to_owned(),
                 address: one.address.map(|address| address.to_string()).unwrap_or_default(),
-                message: one.message.clone(),
+                message: clipped(&one.message),
             })
             .collect(),
-        message: status.message.clone(),
+        message: clipped(&status.message),
         refused: status.refused,
     }
 }

@@ -215,7 +215,7 @@ fn info(object: &Object) -> Option<JoinTokenInfo> {
     let text = |name: &str| {
         let encoded = data.get(name)?.as_str()?;
         let bytes = base64::engine::general_purpose::STANDARD.decode(encoded).ok()?;
-        String::from_utf8(bytes).ok()
+        str::from_utf8(&bytes).ok().map(crate::rpc::clipped)
     };
     let expires = text("expiration").and_then(|text| text.parse::<Timestamp>().ok());
     Some(JoinTokenInfo {

@@ -350,6 +350,12 @@ impl Cell for Orders {
     }
 }
 
+/// A text for the manager in which a tenant may have had a say.
+pub(crate) fn clipped(text: &str) -> String {
+    const BYTES: usize = 1024;
+    text[..text.floor_char_boundary(BYTES)].to_owned()
+}
+
 /// When a certificate says that it was issued: the manager's moment, as long as the certificate is valid by our clock.
 fn issued_at(unix_ms: i64) -> SystemTime {
     let now = SystemTime::now();

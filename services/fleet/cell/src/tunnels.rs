@@ -62,6 +62,9 @@ pub(crate) async fn announce(group: Group, cluster: TenantId, registry: Registry
     }
 }
 
+/// A DNS subdomain. Whoever has a longer name in their certificate is no node.
+const NODE_NAME_BYTES: usize = 253;
+
 /// Hands tunnel requests of authenticated nodes to the registry.
 pub(crate) struct TunnelMount {
     service: TunnelService<ToApiServer>,
@@ -130,7 +133,7 @@ impl Mount for TunnelMount {
         let node = user
             .name
             .strip_prefix("system:node:")
-            .filter(|node| !node.is_empty() && user.is_in("system:nodes"));
+            .filter(|node| (1..=NODE_NAME_BYTES).contains(&node.len()) && user.is_in("system:nodes"));
         if let Some(node) = node {
             self.watching.call_once(|| self.watch_nodes());
             request.extensions_mut().insert(NodeIdentity(node.to_owned()));

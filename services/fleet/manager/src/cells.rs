@@ -25,6 +25,9 @@ pub(crate) struct Cells {
     channels: Mutex<HashMap<CellId, Channel>>,
 }
 
+/// A report may be of all clusters of a cell, with their machines.
+const ANSWER_BYTES: usize = 64 << 20;
+
 impl Cells {
     pub(crate) fn new(ca_pem: &str, identity: &Issued) -> Cells {
         let tls = ClientTlsConfig::new()
@@ -36,7 +39,7 @@ impl Cells {
 
     /// A client of this cell; nothing is sent before its first call.
     pub(crate) fn client(&self, cell: &CellRow) -> Result<CellClient<Channel>, tonic::transport::Error> {
-        self.channel(cell).map(CellClient::new)
+        self.channel(cell).map(|channel| CellClient::new(channel).max_decoding_message_size(ANSWER_BYTES))
     }
 
     /// The connection itself, for the cell's other services.

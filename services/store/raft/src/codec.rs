@@ -119,12 +119,11 @@ pub(crate) fn record_in_transit(seal: Option<&Seal>, record: Record) -> Result<E
     })
 }
 
-/// Bytes of an entry's command when it is not compressed: what it costs whoever decodes it.
-pub(crate) fn plain_bytes(entry: &Entry) -> u64 {
-    let Payload::Normal(proposal) = &entry.payload else { return 0 };
-    let mut from = Reader::new(&proposal.encoded);
+/// Bytes of an encoded command when it is not compressed: what it costs whoever decodes it.
+pub(crate) fn plain_bytes(encoded: &[u8]) -> usize {
+    let mut from = Reader::new(encoded);
     let stated = matches!(from.byte(), Ok(COMMAND_DEFLATED | COMMAND_LZ4)).then(|| from.number().ok());
-    stated.flatten().unwrap_or(proposal.encoded.len() as u64)
+    stated.flatten().map_or(encoded.len(), |bytes| bytes.min(LARGEST as u64) as usize)
 }
 
 fn unseal(

@@ -23,7 +23,7 @@ use crate::types::{Entry, Payload, ReplicaId, Reply, StoredMembership, Vote, log
 use crate::{HostError, note};
 
 /// Entries replayed at once; bounds memory, nothing else.
-const REPLAY_ENTRIES: u64 = 256;
+const REPLAY_ENTRIES: u64 = 16;
 /// Bytes of commands that may gather before a checkpoint is due: an eighth of the live data, within these bounds.
 /// Every checkpoint lists all keys, so large groups take fewer; and what it writes has to fit into the log's reserve.
 const CHECKPOINT_BYTES: u64 = 4 << 20;

@@ -457,5 +457,5 @@ fn grows(command: &Command) -> bool {
 }
 
 fn units(encoded: &Bytes) -> u32 {
-    (encoded.len() / WEIGHT_UNIT + 1).min(MAX_UNITS) as u32
+    (codec::plain_bytes(encoded) / WEIGHT_UNIT + 1).min(MAX_UNITS) as u32
 }

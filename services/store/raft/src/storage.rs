@@ -4,24 +4,25 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::{LogState, OptionalSend, RaftSnapshotBuilder};
-use store_log::{Change, LogError, Urgency};
-use store_mvcc::Writer;
+use store_log::{Change, LogError, Record, Urgency};
+use store_mvcc::{DecodeError, Writer};
 
 use crate::checkpoint::Checkpoint;
 use crate::replica::{Replica, Saved};
-use crate::types::{Entry, LogId, StoredMembership, Types, Vote, log_id, position};
+use crate::seal::Seal;
+use crate::types::{Entry, LogId, Payload, StoredMembership, Types, Vote, log_id, position};
 use crate::{codec, note};
 
 /// A message to a peer takes no further entry once its commands have so many bytes. openraft bounds only their
 /// number, and a few dozen large ones would be more than a connection takes, which all clusters share.
-const APPEND_BYTES: u64 = 512 << 10;
+const APPEND_BYTES: usize = 512 << 10;
 
 /// The group's part of the shared log.
 #[derive(Clone)]
@@ -38,15 +39,17 @@ impl LogStore {
             .map_err(LogError::into_io)
     }
 
-    fn entry_to_send(&self, index: u64) -> io::Result<Option<Entry>> {
+    fn entry(
+        &self,
+        index: u64,
+        decode: fn(Option<&Seal>, Record) -> Result<Entry, DecodeError>,
+    ) -> io::Result<Option<Entry>> {
         let Replica { log, group, seal, .. } = &*self.replica;
         if let Some(mut recent) = self.replica.recent(index, index + 1) {
             return Ok(recent.pop());
         }
         let record = log.read(*group, index..index + 1).map_err(LogError::into_io)?.pop();
-        record
-            .map(|record| codec::record_in_transit(seal.as_ref(), record).map_err(io::Error::other))
-            .transpose()
+        record.map(|record| decode(seal.as_ref(), record).map_err(io::Error::other)).transpose()
     }
 }
 
@@ -74,16 +77,7 @@ impl RaftLogReader<Types> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let from = match range.start_bound() {
-            Bound::Included(index) => *index,
-            Bound::Excluded(index) => index.saturating_add(1),
-            Bound::Unbounded => 0,
-        };
-        let to = match range.end_bound() {
-            Bound::Included(index) => index.saturating_add(1),
-            Bound::Excluded(index) => *index,
-            Bound::Unbounded => u64::MAX,
-        };
+        let Range { start: from, end: to } = indexes(&range);
         if let Some(entries) = self.replica.recent(from, to) {
             return Ok(entries);
         }
@@ -95,12 +89,25 @@ impl RaftLogReader<Types> for LogStore {
             .collect()
     }
 
+    /// What is to be applied, one by one: all of it at once may be gigabytes.
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        futures::stream::iter(indexes(&range).map(move |index| {
+            let missing = || io::Error::other(format!("entry {index} is not in the log"));
+            self.entry(index, codec::decode_record)?.ok_or_else(missing)
+        }))
+    }
+
     /// Replication alone reads through this.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for index in start..end {
-            let Some(entry) = self.entry_to_send(index)? else { break };
-            bytes += codec::plain_bytes(&entry);
+            let Some(entry) = self.entry(index, codec::record_in_transit)? else { break };
+            if let Payload::Normal(proposal) = &entry.payload {
+                bytes += codec::plain_bytes(&proposal.encoded);
+            }
             entries.push(entry);
             if bytes >= APPEND_BYTES {
                 break;
@@ -112,6 +119,20 @@ impl RaftLogReader<Types> for LogStore {
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         self.replica.vote()
     }
+}
+
+fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+    let from = match range.start_bound() {
+        Bound::Included(index) => *index,
+        Bound::Excluded(index) => index.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(index) => index.saturating_add(1),
+        Bound::Excluded(index) => *index,
+        Bound::Unbounded => u64::MAX,
+    };
+    from..to
 }
 
 impl RaftLogStorage<Types> for LogStore {

@@ -46,6 +46,8 @@ const FRAME_CALLS: usize = 256;
 const FRAME_BYTES: usize = 1 << 20;
 /// Largest frame taken: a full one whose last message is as large as a log entry may be.
 const MAX_FRAME_BYTES: usize = 32 << 20;
+/// Names of one cluster's nodes that other cells hear of: 8,000 of the longest. They go in one frame.
+const HELD_BYTES: usize = 2 << 20;
 
 /// The name in a cell's certificate that says which one it is.
 pub fn certificate_name(cell: CellId) -> String {
@@ -155,7 +157,12 @@ impl Peers {
     // ---- tunnels ----
 
     /// Says which nodes of a cluster have their tunnel here; told to `cells`.
-    pub(crate) fn hold(&self, cluster: TenantId, cells: Vec<CellId>, nodes: Vec<String>) {
+    pub(crate) fn hold(&self, cluster: TenantId, cells: Vec<CellId>, mut nodes: Vec<String>) {
+        let mut bytes = 0;
+        nodes.retain(|node| {
+            bytes += node.len();
+            bytes <= HELD_BYTES
+        });
         let mut held = self.held.lock();
         // Most clusters have nothing to tell, and every change makes each link go through all that have.
         if nodes.is_empty() && !held.contains_key(&cluster) {
@@ -331,7 +338,11 @@ mod tests {
         let nodes = |count: usize| (0..count).map(|number| format!("{number:060}")).collect::<Vec<_>>();
         for number in 0..12 {
             let of = if number < 10 { cell } else { other };
-            peers.hold(TenantId::generate(), vec![peers.me, of], nodes(5_000));
+            peers.hold(
+                TenantId::generate(),
+                vec![peers.me, of],
+                nodes(if number == 0 { 200_000 } else { 5_000 }),
+            );
         }
         let (mut told, mut frames) = (HashMap::new(), Vec::new());
         loop {

@@ -142,11 +142,20 @@ async fn ask(state: &State, cell: &CellRow, clusters: Vec<TenantId>) -> Result<(
     if calls.is_empty() {
         calls.push(vec![NO_CLUSTER.to_owned()]);
     }
-    for cluster_ids in calls {
+    while let Some(mut cluster_ids) = calls.pop() {
         let Ok(mut client) = state.cells.client(cell) else { return Ok(()) };
-        let answer = tokio::time::timeout(PATIENCE, client.report(ReportRequest { cluster_ids })).await;
+        let request = ReportRequest { cluster_ids: cluster_ids.clone() };
+        let answer = tokio::time::timeout(PATIENCE, client.report(request)).await;
         let answer = match answer {
             Ok(Ok(answer)) => answer.into_inner(),
+            // Too long for one message. One cluster's report must not keep the others' away.
+            Ok(Err(error)) if error.code() == tonic::Code::OutOfRange => {
+                match cluster_ids.len() {
+                    1 => tracing::warn!(cell = %cell.name, ?cluster_ids, %error, "no report"),
+                    many => calls.extend([cluster_ids.split_off(many / 2), cluster_ids]),
+                }
+                continue;
+            }
             Ok(Err(error)) => {
                 tracing::debug!(cell = %cell.name, %error, "no report");
                 return Ok(());

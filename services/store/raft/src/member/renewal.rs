@@ -5,17 +5,18 @@
 //! nothing and takes no time. So a leader leads on, in its term: unlike after a crash, it has every entry that it
 //! ever sent.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
-use super::{Member, Open};
+use super::{Member, Open, RETRY_PAUSE};
 use crate::types::Metrics;
 
 impl Member {
     /// Renews Raft if it has had `uses`, none for a `pause`, and nothing is under way.
-    pub(crate) async fn renew(&self, uses: u64, pause: Duration) {
+    pub(crate) async fn renew(self: &Arc<Self>, uses: u64, pause: Duration) {
         let is_due = |open: &Open| {
             open.uses.load(Ordering::Relaxed) >= uses
                 && open.unused_for().is_some_and(|since| since >= pause)
@@ -38,8 +39,15 @@ impl Member {
         match self.start(leads && end == self.replica.applied()).await {
             Ok(_) => self.awake.renews(),
             Err(error) => {
-                tracing::warn!(tenant = %self.tenant(), %error, "Raft is not opened again before its next use");
+                tracing::warn!(tenant = %self.tenant(), %error, "Raft cannot be opened again for now");
                 self.resign();
+                // No round visits a group without Raft.
+                let member = self.clone();
+                tokio::spawn(async move {
+                    while !member.is_closed() && member.open().await.is_err() {
+                        tokio::time::sleep(RETRY_PAUSE).await;
+                    }
+                });
             }
         }
     }
