@@ -17,8 +17,7 @@ use crate::cli::{Cli, Command};
 use crate::client::output::note;
 
 /// A cell keeps the objects of thousands of clusters for months: jemalloc holds them in fewer pages than the
-/// system's allocator, and gives back what a burst took. It is `malloc` to SQLite and the cryptography too.
-/// Its settings are in `.cargo/config.toml`.
+/// system's allocator, and gives back what a burst took. Its settings are in `.cargo/config.toml`.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
