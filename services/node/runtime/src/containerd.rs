@@ -3,6 +3,7 @@
 //! Containers outlive the daemon (their shims are processes of their own), so a restart of containerd or of
 //! the agent disturbs no pod. Whoever wants the pods gone stops them first and then calls [`crate::sweep()`].
 
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,14 +15,19 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cri::ContainerState;
 use crate::import::Importer;
-use crate::{Cri, PAUSE_IMAGE};
+use crate::{Cri, CriError, PAUSE_IMAGE};
 
 /// How long a fresh containerd may take until it answers; a cold disk has been seen to need ten.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 
 /// Between the polite signal and the other one.
 const STOP_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long the containerd of a killed agent may take to undo that agent's calls. All of it passes where a container
+/// was made and its start never asked for.
+const SETTLED_WITHIN: Duration = Duration::from_secs(8);
 
 /// Pause before a dead containerd is started again, so that a broken one does not spin.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
@@ -108,6 +114,7 @@ impl Containerd {
         }
 
         // An agent that was killed leaves its containerd running, and that keeps the database to itself.
+        let _ = tokio::time::timeout(SETTLED_WITHIN, until_settled(&config.socket)).await;
         match crate::sweep::end_daemons(&config.socket).await {
             Ok(0) => {}
             Ok(_) => tracing::info!(socket = %config.socket.display(), "containerd of an earlier run ended"),
@@ -289,6 +296,21 @@ fn spawn(config: &ContainerdConfig) -> Result<Child, ContainerdError> {
     // A group of its own: Ctrl-C at the terminal is for the agent, which stops things in order.
     command.process_group(0);
     command.spawn().map_err(ContainerdError::Spawn)
+}
+
+/// Returns when no containerd at `socket` is starting a container. One that is ended in the middle of a start, or of
+/// taking a cancelled one back, cannot say afterwards whether the container has run, and it counts as restarted.
+async fn until_settled(socket: &Path) -> Result<(), CriError> {
+    let cri = Cri::connect(socket)?;
+    cri.version().await?;
+    loop {
+        // First, since a sandbox that is being taken back is in no list.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let containers = cri.list_containers(HashMap::new()).await?;
+        if containers.iter().all(|one| one.state() != ContainerState::ContainerCreated) {
+            return Ok(());
+        }
+    }
 }
 
 async fn wait_ready(config: &ContainerdConfig, child: &mut Child) -> Result<(), ContainerdError> {

@@ -103,10 +103,9 @@ impl Planner<'_> {
         let name = &container.name;
         let latest = seen.latest(name);
         match latest.map(|one| (one, &one.state)) {
-            Some((one, State::Unknown))
-                if role == Role::Ephemeral || restart::policy(pod, container) == "Never" =>
-            {
-                // It may have run. Told to stop, the runtime makes up its mind that it has ended.
+            Some((one, State::Unknown)) => {
+                // It may have run. Told to stop, the runtime makes up its mind that it has ended, and that end
+                // decides on a restart and explains it in `lastState`.
                 return self.stop(one, 0, format!("Container {name} was lost track of"), false);
             }
             Some((one, State::Running { .. })) => {
@@ -117,7 +116,7 @@ impl Planner<'_> {
                     false,
                 );
             }
-            Some((one, State::Created | State::Unknown)) => {
+            Some((one, State::Created)) => {
                 self.plan.actions.push(Action::RemoveContainer { id: one.id.clone() });
             }
             Some((_, State::Exited(_))) | None => {}

@@ -416,7 +416,8 @@ fn what_the_runtime_forgot_the_status_remembers() {
     world(one("Never")).runs("main", 2).with_status(status).recalls().check("");
     // Nobody knows whether it ran: no second time.
     world(one("Never")).has("main", 0, State::Unknown).check("stop main-0 0s");
-    world(one("Always")).has("main", 0, State::Unknown).check("remove main-0, start main#1");
+    // Nor a restart that no last state explains.
+    world(one("Always")).has("main", 0, State::Unknown).check("stop main-0 0s");
 }
 
 #[test]
