@@ -28,6 +28,8 @@ const RENEW: Duration = Duration::from_secs(10);
 /// Raft closes two seconds after a write, idle threads end after ten, and the allocator needs one more.
 const SETTLE: Duration = Duration::from_secs(12);
 const PATIENCE: Duration = Duration::from_secs(600);
+/// How long events stay unpacked, and one round more.
+const PACKED: Duration = Duration::from_secs(30);
 /// How long events stay in memory, and one sweep more.
 const HISTORY: Duration = Duration::from_secs(335);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -133,10 +135,14 @@ impl Density {
             ];
             if is_active && self.aged {
                 stream::iter(&clients).map(Ok).try_for_each_concurrent(AGING_AT_ONCE, age).await?;
-                tokio::time::sleep(HISTORY).await;
-                let each = on.memory("cell")?.saturating_sub(empty) / count as u64;
-                let what = "the same once 10,000 entries of each have left the history, memory each";
-                rows.push(Row::new(what, format!("{} KiB", each >> 10), "under 1 MiB"));
+                for (pause, what) in [
+                    (PACKED, "the same just after 10,000 entries of each, memory each"),
+                    (HISTORY - PACKED, "the same once those have left the history, memory each"),
+                ] {
+                    tokio::time::sleep(pause).await;
+                    let each = on.memory("cell")?.saturating_sub(empty) / count as u64;
+                    rows.push(Row::new(what, format!("{} KiB", each >> 10), "under 1 MiB"));
+                }
             }
             Ok(rows)
         };

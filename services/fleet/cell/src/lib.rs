@@ -69,6 +69,8 @@ const STOPPING_AT_ONCE: usize = 128;
 
 /// How often entries whose time is up (Events, after an hour) are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// How often history is packed.
+const PACK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long clusters get to end their connections when the cell stops.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
@@ -229,6 +231,7 @@ impl Cell {
             .ok();
         tasks.spawn(accept::run(api, door, shared.clone()));
         tasks.spawn(sweep(shared.clone()));
+        tasks.spawn(pack_history(shared.clone()));
         tasks.spawn(keys::retry(shared.clone()));
         tasks.spawn(archive::run(shared.clone()));
         tasks.spawn(membership::repair(shared.clone()));
@@ -420,6 +423,22 @@ async fn sweep(shared: Arc<Shared>) {
             if let Err(error) = hosted.group().delete_expired(now_ms).await {
                 tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "expired entries stay for now");
             }
+        }
+    }
+}
+
+/// Packs the history of all clusters on one thread, for ever.
+async fn pack_history(shared: Arc<Shared>) {
+    loop {
+        tokio::time::sleep(PACK_INTERVAL).await;
+        let spaces: Vec<_> =
+            shared.clusters.read().values().map(|hosted| Arc::downgrade(hosted.group().space())).collect();
+        let now_ms = shared.clock.now().as_millisecond();
+        let pack = move || {
+            spaces.iter().filter_map(|space| Some(space.upgrade()?.pack_history(now_ms))).sum::<usize>()
+        };
+        if let Ok(events @ 1..) = tokio::task::spawn_blocking(pack).await {
+            tracing::debug!(events, "history packed");
         }
     }
 }

@@ -13,7 +13,7 @@ use imbl::OrdMap;
 
 use crate::intern;
 use crate::packed::Packable;
-use crate::ring::Ring;
+use crate::ring::{Ring, Stretch};
 use crate::space::{Collection, State, entry_cost};
 use crate::types::{Command, Entry, Event, EventKind, Expect, Key, Op, Revision, Term, Value};
 use crate::wire::{DecodeError, Reader, Writer};
@@ -147,7 +147,7 @@ pub struct Image {
 struct CollectionImage {
     name: Arc<str>,
     entries: Packable,
-    events: Vec<Arc<Event>>,
+    history: Stretch,
     complete_after: Revision,
 }
 
@@ -161,7 +161,10 @@ impl Space {
                 .map(|(name, collection)| CollectionImage {
                     name: name.clone(),
                     entries: collection.entries.share(),
-                    events: collection.ring.iter().cloned().collect(),
+                    history: collection
+                        .ring
+                        .after(collection.ring.complete_after, usize::MAX)
+                        .unwrap_or_default(),
                     complete_after: collection.ring.complete_after,
                 })
                 .collect();
@@ -252,8 +255,8 @@ impl Image {
     /// Leaves out the events, and with them what was deleted or replaced. Watches cannot resume from before it.
     pub fn forget_history(&mut self) {
         for collection in &mut self.collections {
-            if let Some(newest) = std::mem::take(&mut collection.events).last() {
-                collection.complete_after = newest.revision;
+            if let Some(newest) = std::mem::take(&mut collection.history).last() {
+                collection.complete_after = newest;
             }
         }
     }
@@ -270,49 +273,63 @@ impl Image {
         to.number(self.history_starts.0);
         to.number(self.collections.len() as u64);
         for collection in &self.collections {
-            collection.write(to, place)?;
+            to.bytes(collection.name.as_bytes());
+            to.number(collection.complete_after.0);
+            write_content(to, &collection.entries, &collection.history.events(), place)?;
         }
         Ok(())
     }
 }
 
-impl CollectionImage {
-    fn write<E>(
-        &self,
-        to: &mut Writer,
-        place: &mut impl FnMut(&mut Writer, &Arc<Entry>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        to.bytes(self.name.as_bytes());
-        to.number(self.complete_after.0);
-        // An entry's revision is its own alone, so it names the entry within the collection.
-        let mut places: HashMap<Revision, u64> = HashMap::with_capacity(self.entries.len());
-        let mut table: Vec<&Arc<Entry>> = Vec::with_capacity(self.entries.len());
-        let mentioned = self.events.iter().flat_map(|event| [Some(&event.entry), event.previous.as_ref()]);
-        for entry in self.entries.values().chain(mentioned.flatten()) {
-            places.entry(entry.modified).or_insert_with(|| {
-                table.push(entry);
-                table.len() as u64 - 1
-            });
-        }
-        to.number(table.len() as u64);
-        for entry in &table {
-            place(to, entry)?;
-        }
-        // The live ones came first, in the order of their names.
-        to.number(self.entries.len() as u64);
-        to.number(self.events.len() as u64);
-        for event in &self.events {
-            to.byte(match event.kind {
-                EventKind::Put => 0,
-                EventKind::Delete => 1,
-            });
-            to.number(event.revision.0);
-            to.signed(event.at_ms);
-            to.number(places[&event.entry.modified]);
-            to.number(event.previous.as_ref().map_or(0, |entry| places[&entry.modified] + 1));
-        }
-        Ok(())
+/// Events of one collection with the entries that they name, as an image has them.
+pub(crate) fn encode_events(events: &[Arc<Event>]) -> Vec<u8> {
+    let mut to = Writer::default();
+    let Ok(()) = write_content(&mut to, &OrdMap::new(), events, &mut |to, entry| {
+        entry.encode(to);
+        Ok::<(), Infallible>(())
+    });
+    to.finish()
+}
+
+/// The inverse of [`encode_events`].
+pub(crate) fn decode_events(from: &[u8], collection: &Arc<str>) -> Result<Vec<Arc<Event>>, DecodeError> {
+    Ok(read_content(&mut Reader::new(from), collection, Revision(0), Revision(u64::MAX))?.events)
+}
+
+fn write_content<E>(
+    to: &mut Writer,
+    live: &OrdMap<Arc<str>, Arc<Entry>>,
+    events: &[Arc<Event>],
+    place: &mut impl FnMut(&mut Writer, &Arc<Entry>) -> Result<(), E>,
+) -> Result<(), E> {
+    // An entry's revision is its own alone, so it names the entry within the collection.
+    let mut places: HashMap<Revision, u64> = HashMap::with_capacity(live.len());
+    let mut table: Vec<&Arc<Entry>> = Vec::with_capacity(live.len());
+    let mentioned = events.iter().flat_map(|event| [Some(&event.entry), event.previous.as_ref()]);
+    for entry in live.values().chain(mentioned.flatten()) {
+        places.entry(entry.modified).or_insert_with(|| {
+            table.push(entry);
+            table.len() as u64 - 1
+        });
     }
+    to.number(table.len() as u64);
+    for entry in &table {
+        place(to, entry)?;
+    }
+    // The live ones came first, in the order of their names.
+    to.number(live.len() as u64);
+    to.number(events.len() as u64);
+    for event in events {
+        to.byte(match event.kind {
+            EventKind::Put => 0,
+            EventKind::Delete => 1,
+        });
+        to.number(event.revision.0);
+        to.signed(event.at_ms);
+        to.number(places[&event.entry.modified]);
+        to.number(event.previous.as_ref().map_or(0, |entry| places[&entry.modified] + 1));
+    }
+    Ok(())
 }
 
 fn read_state(image: &[u8]) -> Result<State, DecodeError> {
@@ -336,20 +353,11 @@ fn read_state(image: &[u8]) -> Result<State, DecodeError> {
 }
 
 fn read_collection(from: &mut Reader<'_>, state: &mut State) -> Result<(Arc<str>, Collection), DecodeError> {
-    let newest = state.revision;
     let name = intern::name(from.text()?);
     let complete_after = Revision(from.number()?);
-    let count = from.count(7)?;
-    let mut table = Vec::with_capacity(count);
-    for _ in 0..count {
-        table.push(Arc::new(read_entry(from, &name, newest)?));
-    }
-    let live = from.number()?;
-    if live > table.len() as u64 {
-        return Err(from.invalid("more live entries than entries"));
-    }
+    let Content { live, events } = read_content(from, &name, complete_after, state.revision)?;
     let mut entries = OrdMap::new();
-    for entry in &table[..live as usize] {
+    for entry in &live {
         state.usage.bytes += entry_cost(&entry.key, &entry.value);
         state.usage.keys += 1;
         state.expire_later(entry);
@@ -358,7 +366,32 @@ fn read_collection(from: &mut Reader<'_>, state: &mut State) -> Result<(Arc<str>
         }
     }
     let mut ring = Ring::starting_after(complete_after);
+    events.into_iter().for_each(|event| ring.load(event));
+    Ok((name, Collection { entries: entries.into(), ring, ..Collection::default() }))
+}
+
+struct Content {
+    live: Vec<Arc<Entry>>,
+    events: Vec<Arc<Event>>,
+}
+
+fn read_content(
+    from: &mut Reader<'_>,
+    name: &Arc<str>,
+    complete_after: Revision,
+    newest: Revision,
+) -> Result<Content, DecodeError> {
+    let count = from.count(7)?;
+    let mut table = Vec::with_capacity(count);
+    for _ in 0..count {
+        table.push(Arc::new(read_entry(from, name, newest)?));
+    }
+    let live = from.number()?;
+    if live > table.len() as u64 {
+        return Err(from.invalid("more live entries than entries"));
+    }
     let count = from.count(5)?;
+    let mut events = Vec::with_capacity(count);
     let mut last = complete_after;
     for _ in 0..count {
         let kind = match from.byte()? {
@@ -378,9 +411,10 @@ fn read_collection(from: &mut Reader<'_>, state: &mut State) -> Result<(Arc<str>
             0 => None,
             place => Some(at(from, &table, place - 1)?),
         };
-        ring.load(Arc::new(Event { kind, revision, at_ms, entry, previous, memo: Memo::default() }));
+        events.push(Arc::new(Event { kind, revision, at_ms, entry, previous, memo: Memo::default() }));
     }
-    Ok((name, Collection { entries: entries.into(), ring, ..Collection::default() }))
+    table.truncate(live as usize);
+    Ok(Content { live: table, events })
 }
 
 fn at(from: &Reader<'_>, table: &[Arc<Entry>], place: u64) -> Result<Arc<Entry>, DecodeError> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ring::Ring;
+use crate::ring::{Ring, Stretch};
 use crate::space::{Collection, State, entry_cost};
 use crate::{Entry, Event, Key, Limits, Revision, Snapshot, Space};
 
@@ -22,17 +22,18 @@ pub struct Changes {
 impl Space {
     /// What happened after `after` in the collections that are `wanted`, as far as the history reaches.
     pub fn changes(&self, after: Revision, wanted: fn(&str) -> bool) -> Changes {
-        self.read(|state| changes(state, after, wanted))
+        self.read(|state| changes(state, after, wanted)).unpack()
     }
 
     /// [`Space::changes`], and the same collections as those changes left them.
     pub fn export(&self, after: Revision, wanted: fn(&str) -> bool) -> (Changes, Vec<Snapshot>) {
-        self.read(|state| {
+        let (changes, snapshots) = self.read(|state| {
             let collections = state.collections.iter().filter(|(name, _)| wanted(name));
             let snapshots = collections
                 .map(|(_, found)| Snapshot { revision: state.revision, entries: found.entries.clone() });
             (changes(state, after, wanted), snapshots.collect())
-        })
+        });
+        (changes.unpack(), snapshots)
     }
 
     /// All entries as they are now.
@@ -63,11 +64,28 @@ impl Entry {
     }
 }
 
-fn changes(state: &State, after: Revision, wanted: fn(&str) -> bool) -> Changes {
+/// [`Changes`] as they are taken under the lock.
+struct Taken {
+    after: Revision,
+    through: Revision,
+    stretches: Vec<Stretch>,
+}
+
+fn changes(state: &State, after: Revision, wanted: fn(&str) -> bool) -> Taken {
     let rings = || state.collections.iter().filter(|(name, _)| wanted(name)).map(|(_, found)| &found.ring);
     let after = rings().map(|ring| ring.complete_after).fold(after.max(state.history_starts), Revision::max);
-    let mut events: Vec<Arc<Event>> =
-        rings().filter_map(|ring| ring.after(after, usize::MAX)).flatten().collect();
-    events.sort_by_key(|event| event.revision);
-    Changes { after, through: state.revision, events }
+    let stretches = rings().filter_map(|ring| ring.after(after, usize::MAX));
+    Taken {
+        after,
+        through: state.revision,
+        stretches: stretches.filter(|one| one.last().is_some()).collect(),
+    }
+}
+
+impl Taken {
+    fn unpack(self) -> Changes {
+        let mut events: Vec<Arc<Event>> = self.stretches.iter().flat_map(Stretch::events).collect();
+        events.sort_by_key(|event| event.revision);
+        Changes { after: self.after, through: self.through, events }
+    }
 }

@@ -9,6 +9,7 @@
 //! Not here: disks, consensus, clocks (the leader writes its time into the command), or any idea of what
 //! the bytes mean. This plane has never heard of a Pod.
 
+mod block;
 mod codec;
 mod export;
 mod intern;

@@ -1,7 +1,7 @@
 //! Collections that nobody looks at are kept compressed, and unpacked by whoever looks next.
 //!
-//! In memory and not on the disk: reads of a key space neither wait nor fail, and that stays so. Rings are not
-//! touched, so a parked watch unpacks nothing.
+//! In memory and not on the disk: reads of a key space neither wait nor fail, and that stays so. Rings are
+//! packed apart (`block`), so a parked watch unpacks nothing.
 
 use std::io::{Read, Write};
 use std::ops::{Deref, DerefMut, RangeInclusive};
@@ -34,7 +34,27 @@ pub(crate) struct Packable {
 #[derive(Debug)]
 struct Packed {
     collection: Arc<str>,
-    bytes: Box<[u8]>,
+    bytes: Deflated,
+}
+
+/// Why unpacking cannot fail.
+pub(crate) const OURS: &str = "packed by this process, and never outside its memory";
+
+#[derive(Debug)]
+pub(crate) struct Deflated(Box<[u8]>);
+
+impl Deflated {
+    pub(crate) fn of(plain: &[u8]) -> Option<Deflated> {
+        let mut packed = DeflateEncoder::new(Vec::new(), Compression::fast());
+        packed.write_all(plain).ok()?;
+        Some(Deflated(packed.finish().ok()?.into()))
+    }
+
+    pub(crate) fn plain(&self) -> Vec<u8> {
+        let mut plain = Vec::new();
+        DeflateDecoder::new(&*self.0).read_to_end(&mut plain).expect(OURS);
+        plain
+    }
 }
 
 impl Space {
@@ -110,15 +130,11 @@ impl Packed {
         }
         let mut plain = Writer::default();
         map.values().for_each(|entry| entry.encode(&mut plain));
-        let mut packed = DeflateEncoder::new(Vec::new(), Compression::fast());
-        packed.write_all(&plain.finish()).ok()?;
-        Some(Packed { collection: collection.clone(), bytes: packed.finish().ok()?.into() })
+        Some(Packed { collection: collection.clone(), bytes: Deflated::of(&plain.finish())? })
     }
 
     fn unpack(&self) -> Map {
-        const OURS: &str = "packed by this process, and never outside its memory";
-        let mut plain = Vec::new();
-        DeflateDecoder::new(&*self.bytes).read_to_end(&mut plain).expect(OURS);
+        let plain = self.bytes.plain();
         let (mut from, mut map) = (Reader::new(&plain), Map::new());
         while from.left() > 0 {
             let entry = read_entry(&mut from, &self.collection, Revision(u64::MAX)).expect(OURS);

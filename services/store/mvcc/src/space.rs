@@ -30,7 +30,7 @@ pub struct Limits {
     pub ring_events: usize,
     /// Bytes of events kept per collection. Per collection, so that Leases and Events push nobody into 410.
     pub ring_bytes: usize,
-    /// Milliseconds that events are kept at most.
+    /// Milliseconds that events are kept; packed ones up to half a minute more.
     pub history_ms: i64,
 }
 
@@ -204,12 +204,11 @@ impl Space {
         let mut entries = found.entries.clone();
         let undo = found
             .ring
-            .newest_first_down_to(at)
+            .after(at, usize::MAX)
             .ok_or(ReadError::Compacted { asked: at, oldest: found.ring.complete_after })?;
         // Undone outside the lock: writes do not wait for a reader of the past.
-        let undo: Vec<Arc<Event>> = undo.cloned().collect();
         drop(state);
-        for event in undo {
+        for event in undo.events().iter().rev() {
             let name = &event.entry.key.name;
             let before = match event.kind {
                 EventKind::Put => event.previous.clone(),
@@ -274,11 +273,11 @@ impl Space {
             aged.map(|(name, _)| name.clone()).collect()
         };
         while let Some(name) = aged.last() {
-            let mut gone = Vec::new();
+            let (mut gone, mut dropped) = (Vec::new(), 0);
             if let Some(found) = self.state.write().collections.get_mut(name) {
-                found.ring.trim(&self.limits, oldest_ms, |event| gone.push(event));
+                dropped = found.ring.trim(&self.limits, oldest_ms, |event| gone.push(event));
             }
-            if gone.is_empty() {
+            if dropped == 0 {
                 aged.pop();
             }
         }

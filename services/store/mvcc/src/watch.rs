@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use crate::Space;
 use crate::types::{Event, ReadError, Revision};
 
-/// Events handed out at once; bounds what one wake-up may copy while others wait for the lock.
+/// Events handed out at once, about; bounds what one wake-up may copy while others wait for the lock.
 const BATCH: usize = 512;
 
 #[derive(Debug)]
@@ -60,25 +60,25 @@ impl Watch {
 
     /// What there is now, possibly nothing. The batch's revision is good for a bookmark.
     pub fn poll(&mut self) -> Result<Batch, ReadError> {
-        let (batch, changed) = self.space.read(|state| {
+        let (stretch, revision, changed) = self.space.read(|state| {
             if state.closed {
                 return Err(ReadError::Closed);
             }
             let Some(found) = state.collections.get(&self.collection) else {
                 return Err(ReadError::Compacted { asked: self.cursor, oldest: state.history_starts });
             };
-            let events = found
+            let stretch = found
                 .ring
                 .after(self.cursor, BATCH)
                 .ok_or(ReadError::Compacted { asked: self.cursor, oldest: found.ring.complete_after })?;
-            let revision = if events.len() == BATCH { events[BATCH - 1].revision } else { state.revision };
+            let cut_at = stretch.last().filter(|last| Some(*last) != found.ring.newest());
             // A snapshot from a peer may have replaced the collection under this watch; its events now
             // wake another notifier.
-            Ok((Batch { events, revision }, found.changed.clone()))
+            Ok((stretch, cut_at.unwrap_or(state.revision), found.changed.clone()))
         })?;
-        self.cursor = batch.revision.max(self.cursor);
+        self.cursor = revision.max(self.cursor);
         self.changed = changed;
-        Ok(batch)
+        Ok(Batch { events: stretch.events(), revision })
     }
 
     /// The revision up to which events were handed out.

@@ -1,0 +1,126 @@
+//! Packed history beside a twin that is never packed.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use store_mvcc::{Command, Expect, Key, Limits, Op, ReadError, Revision, Space, Term, Value, Watch};
+
+/// When all that [`write`] wrote is old enough to be packed, and nothing old enough to go.
+const LATER_MS: i64 = 200_000;
+
+/// Revision `n` happens at `10 n` ms, to one of `keys`; every eleventh deletes what the one before wrote.
+fn write(space: &Space, revisions: RangeInclusive<u64>, keys: u64) {
+    for n in revisions {
+        let (key, expect) = (|n: u64| Key::new("things", (n % keys).to_string()), Expect::Any);
+        let value = Value { body: format!("{n:400}").into(), stamp: n.to_string().into() };
+        let op = match n % 11 {
+            0 => Op::Delete { key: key(n - 1), expect },
+            rest => Op::Put {
+                key: key(n),
+                value,
+                expect,
+                expires_at_ms: (rest == 1).then_some(5),
+                shared: rest == 2,
+            },
+        };
+        space.apply(Term(1), &Command { ops: vec![op], at_ms: 10 * n as i64, ..Command::default() }).unwrap();
+    }
+}
+
+fn written(limits: Limits, count: u64) -> Arc<Space> {
+    let space = Arc::new(Space::new(limits));
+    write(&space, 1..=count, 7);
+    space
+}
+
+fn drain(watch: &mut Watch) -> Vec<String> {
+    let batches = std::iter::repeat_with(|| watch.poll().unwrap().events);
+    batches.take_while(|events| !events.is_empty()).flatten().map(|event| format!("{event:?}")).collect()
+}
+
+fn oldest(space: &Arc<Space>) -> u64 {
+    match space.watch("things", Revision(0)) {
+        Err(ReadError::Compacted { oldest, .. }) => oldest.0,
+        _ => 0,
+    }
+}
+
+#[test]
+fn no_reader_can_tell_packed_history() {
+    let [space, twin] = [(); 2].map(|()| written(Limits::default(), 2_000));
+    assert_eq!(space.pack_history(25_000), 1_500, "all but the last ten seconds");
+    for after in (0..2_000).step_by(93).chain(1_499..=1_501).chain([1_999, 2_000]).map(Revision) {
+        let read = |space: &Arc<Space>| {
+            let mut watch = space.watch("things", after).unwrap();
+            let past = (space.snapshot_at("things", after), space.changes(after, |_| true));
+            (drain(&mut watch), watch.cursor(), format!("{past:?}"))
+        };
+        assert!(read(&space) == read(&twin), "after {after}");
+    }
+    assert_eq!(space.pack_history(LATER_MS), 499, "all but the newest");
+    let (mut image, mut twins) = (space.image(), twin.image());
+    assert!(image.encode() == twins.encode());
+    [&mut image, &mut twins].into_iter().for_each(|image| image.forget_history());
+    assert!(image.encode() == twins.encode());
+}
+
+#[test]
+fn old_versions_are_freed_and_their_readers_share_one_copy() {
+    let space = written(Limits::default(), 1_000);
+    let first = || space.watch("things", Revision(0)).unwrap().poll().unwrap().events.remove(0);
+    let original = Arc::downgrade(&first().entry);
+    space.pack_history(LATER_MS);
+    assert!(original.upgrade().is_none());
+
+    let held = first();
+    space.pack_history(LATER_MS);
+    assert!(Arc::ptr_eq(&held, &first()));
+    let copy = Arc::downgrade(&held.entry);
+    drop(held);
+    space.pack_history(LATER_MS);
+    assert!(copy.upgrade().is_none());
+}
+
+#[test]
+fn little_history_and_creations_stay_as_they_are() {
+    for (count, keys) in [(50, 7), (3_000, u64::MAX)] {
+        let space = Space::new(Limits::default());
+        write(&space, 1..=count, keys);
+        assert_eq!(space.pack_history(LATER_MS), 0, "{count} events of {keys} keys");
+    }
+}
+
+#[test]
+fn packed_history_ends_within_a_block_of_its_limits() {
+    const BLOCK: u64 = 320;
+    for limits in [
+        Limits { ring_events: 2_000, ..Limits::default() },
+        Limits { ring_bytes: 2 << 20, ..Limits::default() },
+        Limits { history_ms: 20_000, ..Limits::default() },
+    ] {
+        let both = [(); 2].map(|()| written(limits, 2_000));
+        let [space, twin] = &both;
+        assert_eq!(space.pack_history(LATER_MS), 1_999);
+        both.iter().for_each(|space| write(space, 2_001..=3_200, 7));
+        assert!(oldest(twin) > BLOCK && oldest(space).abs_diff(oldest(twin)) <= BLOCK, "{limits:?}");
+        both.iter().for_each(|space| write(space, 3_201..=5_000, 7));
+        assert_eq!(oldest(space), oldest(twin), "nothing is miscounted once the blocks are gone");
+        space.pack_history(LATER_MS);
+        space.forget_history(i64::MAX);
+        assert_eq!(oldest(space), 4_999);
+    }
+}
+
+#[test]
+fn packing_beside_a_writer_leaves_no_gap() {
+    let space = written(Limits { ring_events: 3_000, ..Limits::default() }, 1_000);
+    std::thread::scope(|threads| {
+        let writer = threads.spawn(|| write(&space, 1_001..=30_000, 7));
+        while !writer.is_finished() {
+            space.pack_history(i64::MAX);
+            let changes = space.changes(Revision(0), |_| true);
+            let revisions = changes.events.iter().map(|event| event.revision.0);
+            assert!(revisions.eq(changes.after.0 + 1..=changes.through.0));
+        }
+    });
+}
