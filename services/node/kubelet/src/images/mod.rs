@@ -146,12 +146,13 @@ fn untagged(image: &str) -> &str {
 /// `host/path`; the host is Docker Hub unless the first part names one.
 fn repository(image: &str) -> String {
     let name = untagged(image);
-    let name = name.strip_prefix("docker.io/").or(name.strip_prefix("index.docker.io/")).unwrap_or(name);
-    match name.split_once('/') {
-        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => name.to_owned(),
-        Some(_) => format!("docker.io/{name}"),
-        None => format!("docker.io/library/{name}"),
-    }
+    let path = match name.split_once('/') {
+        // What follows is a path even if it looks like a host, whose credentials Docker Hub must not be shown.
+        Some(("docker.io" | "index.docker.io", path)) => path,
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => return name.to_owned(),
+        _ => name,
+    };
+    if path.contains('/') { format!("docker.io/{path}") } else { format!("docker.io/library/{path}") }
 }
 
 #[cfg(test)]
@@ -163,6 +164,9 @@ mod tests {
         for (image, expected, policy) in [
             ("busybox", "docker.io/library/busybox", "Always"),
             ("library/busybox:1", "docker.io/library/busybox", "IfNotPresent"),
+            ("docker.io/busybox", "docker.io/library/busybox", "Always"),
+            ("docker.io/1.dkr.ecr.amazonaws.com/x", "docker.io/1.dkr.ecr.amazonaws.com/x", "Always"),
+            ("index.docker.io/localhost/x", "docker.io/localhost/x", "Always"),
             ("roadstead.local/demo:latest", "roadstead.local/demo", "Always"),
             ("localhost:5000/a/b@sha256:00", "localhost:5000/a/b", "IfNotPresent"),
             ("Registry.Example.org:1/a", "Registry.Example.org:1/a", "Always"),
