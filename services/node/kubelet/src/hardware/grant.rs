@@ -1,6 +1,6 @@
 //! Which containers get CPUs, memory and devices to themselves, and the part of admission that finds them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -36,8 +36,9 @@ pub async fn admit(shared: &Shared, pods: &Pods, pod: &Pod) -> Result<(), Refusa
         hardware.held.read().values().flatten().map(|(_, one)| &one.grant),
     );
     let (for_all, mut held) = (room.align_pod(&peak)?, BTreeMap::new());
+    let need_of = needs(pod, settings, |name| plugins.offers(name));
     for (role, container) in Vec::from_iter(pod.containers()) {
-        let need = need(pod, &requests(container.resources.as_ref()), settings, |name| plugins.offers(name));
+        let need = need_of(&requests(container.resources.as_ref()));
         let nodes = for_all.clone().map_or_else(|| room.align(&need), Ok)?;
         let mut wishes = BTreeMap::new();
         for (resource, &count) in &need.devices {
@@ -80,30 +81,32 @@ fn peak(pod: &Pod, settings: &Settings, is_device: impl Fn(&str) -> bool) -> Nee
     let most = amounts::peak(pod, |set| {
         requests(set).into_iter().filter(|(name, amount)| name != "cpu" || amount.is_whole()).collect()
     });
-    need(pod, &most, settings, is_device)
+    needs(pod, settings, is_device)(&most)
 }
 
-fn need(pod: &Pod, requested: &Amounts, settings: &Settings, is_device: impl Fn(&str) -> bool) -> Need {
-    let is_pinned = || qos_class(pod) == "Guaranteed" && requests(pod_level(pod)).is_empty();
+/// Tells what a container of `pod` needs for its requests. The pod is read once: it may have thousands of them.
+fn needs(pod: &Pod, settings: &Settings, is_device: impl Fn(&str) -> bool) -> impl Fn(&Amounts) -> Need {
+    let is_pinned = qos_class(pod) == "Guaranteed" && requests(pod_level(pod)).is_empty();
     let by_claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
-    let is_claimed = |name: &str| {
-        by_claim.is_some_and(|claim| claim.request_mappings.iter().any(|one| one.resource_name == name))
-    };
-    let mut need = Need::default();
-    for (name, amount) in requested {
-        let whole = amount.value().unsigned_abs();
-        if name == "cpu" && settings.pins_cpus() && amount.is_whole() && is_pinned() {
-            need.cpus = whole as usize;
-        } else if (name == "memory" || name.starts_with("hugepages-"))
-            && settings.pins_memory()
-            && is_pinned()
-        {
-            need.memory.insert(name.clone(), whole);
-        } else if is_device(name) && !is_claimed(name) {
-            need.devices.insert(name.clone(), whole as usize);
+    let mappings = by_claim.into_iter().flat_map(|claim| &claim.request_mappings);
+    let claimed = BTreeSet::from_iter(mappings.map(|one| &one.resource_name));
+    move |requested| {
+        let mut need = Need::default();
+        for (name, amount) in requested {
+            let whole = amount.value().unsigned_abs();
+            if name == "cpu" && settings.pins_cpus() && amount.is_whole() && is_pinned {
+                need.cpus = whole as usize;
+            } else if (name == "memory" || name.starts_with("hugepages-"))
+                && settings.pins_memory()
+                && is_pinned
+            {
+                need.memory.insert(name.clone(), whole);
+            } else if is_device(name) && !claimed.contains(name) {
+                need.devices.insert(name.clone(), whole as usize);
+            }
         }
+        need
     }
-    need
 }
 
 #[cfg(test)]
@@ -111,6 +114,16 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    /// Takes minutes if the pod is read again for each.
+    #[test]
+    fn thousands_of_containers_are_told_their_needs() {
+        let settings = from_value(json!({ "cpuManagerPolicy": "static" })).unwrap();
+        let one = json!({ "resources": { "limits": { "cpu": "1", "memory": "5" } } });
+        let pod: Pod = from_value(json!({ "spec": { "containers": vec![one; 8000] } })).unwrap();
+        let need_of = needs(&pod, &settings, |_| false);
+        assert!(pod.containers().all(|(_, one)| need_of(&requests(one.resources.as_ref())).cpus == 1));
+    }
 
     #[test]
     fn guaranteed_pods_are_pinned_and_any_gets_devices() {
