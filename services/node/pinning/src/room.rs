@@ -3,6 +3,7 @@
 //! What an init container was given stays the pod's, and goes first to the containers after it. So a pod holds no
 //! more than the scheduler has counted for it, and can run its init containers again.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -129,7 +130,12 @@ impl<'a> Room<'a> {
             parts.iter().all(|&(part, amount)| self.has(part, amount, nodes))
                 && (need.memory.is_empty() || self.may_pin_memory(nodes))
         };
-        let found = sets.iter().find(fits);
+        // Taking over memory is not worth a set so wide that the policy refuses it.
+        let width = |nodes: &Ids| (policy != Alignment::BestEffort).then_some(nodes.len());
+        let found = sets
+            .iter()
+            .filter(fits)
+            .min_by_key(|nodes| (width(nodes), Reverse(self.reused_bytes(need, nodes))));
         // Upstream's "preferred": no resource would do with fewer nodes on an empty machine.
         let is_preferred = |nodes: &&Ids| {
             let mut narrower = sets.iter().take_while(|set| set.len() < nodes.len());
@@ -235,9 +241,15 @@ impl<'a> Room<'a> {
             };
             self.may_pin_memory(nodes) && need.memory.iter().all(has)
         };
-        let found =
-            self.machine.node_sets().into_iter().filter(fits).min_by_key(|nodes| !nodes.is_superset(near));
+        let rank = |nodes: &Ids| (!nodes.is_superset(near), Reverse(self.reused_bytes(need, nodes)));
+        let found = self.machine.node_sets().into_iter().filter(fits).min_by_key(rank);
         found.ok_or_else(|| Refusal::Failed("no set of NUMA nodes having enough memory free".into()))
+    }
+
+    /// How much of `need` the pod holds on `nodes` already, from its init containers.
+    fn reused_bytes(&self, need: &Need, nodes: &Ids) -> u64 {
+        let held = |name: &str| self.reusable.within(self.machine, Part::Memory(name), nodes);
+        need.memory.iter().map(|(name, bytes)| held(name).min(*bytes)).sum()
     }
 
     /// Gives, by node, how much more the pod holds now.

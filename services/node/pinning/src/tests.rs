@@ -84,6 +84,16 @@ fn what_an_init_container_had_goes_to_its_own_pod_alone() {
 }
 
 #[test]
+fn a_container_goes_where_its_init_container_had_memory() {
+    for policy in ["none", "best-effort", "restricted", "single-numa-node"] {
+        let settings = json!({ "topologyManagerPolicy": policy });
+        check(settings, &[("/5", "/0"), ("init:/8 /4", "/1 /1"), ("/5", "/0")]);
+    }
+    // Unless its devices are elsewhere.
+    check(json!({ "topologyManagerPolicy": "single-numa-node" }), &[("init:/8 /4/2", "/0 /1/bc")]);
+}
+
+#[test]
 fn memory_spans_nodes_only_where_nobody_has_one_alone() {
     check(json!({}), &[("/1", "/0"), ("/11", SHORT), ("/10", "/1")]);
     check(json!({}), &[("/11", "/0-1"), ("/9", "/0-1"), ("/1", SHORT)]);
