@@ -3,7 +3,7 @@
 //! The files stay in the kubelet's folder, so that nodes can share a machine. `logs/containers` has a link to each,
 //! whose name tells a collector whose log it is; a container that mounts `/var/log` gets both folders on top.
 //!
-//! Not here: a hostPath that names one of the two folders itself (`node_volumes::host_path`).
+//! Not here: a hostPath or subPath that names one of the two folders itself (`node_volumes::host_path`).
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};

@@ -31,6 +31,19 @@ pub fn on_this_node(root: &Path, path: &Path) -> PathBuf {
     }
 }
 
+/// The same for a `sub_path` that leads from `volume` into one of those folders: the folder of this node that it must
+/// not leave, and the way from there. `None` for any other.
+pub(crate) fn part_on_this_node(root: &Path, volume: &Path, sub_path: &str) -> Option<(PathBuf, String)> {
+    let path = volume.join(sub_path);
+    if Path::new(sub_path).is_absolute() || on_this_node(root, &path) == path {
+        return None;
+    }
+    [(STOCK_LOGS, root.join("logs")), (STOCK_ROOT, root.to_owned())].into_iter().find_map(|(stock, ours)| {
+        let below = path.strip_prefix(stock).ok()?.to_str()?;
+        Path::new(stock).starts_with(volume).then(|| (ours, below.to_owned()))
+    })
+}
+
 /// The volume's path, if that is of the type it asks for.
 pub(crate) fn checked(
     root: &Path,
@@ -64,4 +77,32 @@ pub(crate) fn checked(
         _ => return refuse("has an unknown hostPath type"),
     }
     Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sub_path_into_a_stock_folder_means_ours() {
+        for (volume, sub_path, expected) in [
+            ("/var/log", "pods", Some(("/k/logs", "pods"))),
+            ("/var/log/", "./containers/a.log", Some(("/k/logs", "containers/a.log"))),
+            ("/var", "log/pods", Some(("/k/logs", "pods"))),
+            ("/var/lib", "kubelet/plugins", Some(("/k", "plugins"))),
+            ("/var/log", "", None),
+            ("/var/log", "podsmith", None),
+            // These stay as they are, for `subpath` to refuse.
+            ("/var/log", "pods/../..", Some(("/k/logs", "pods/../.."))),
+            ("/var/log", "/var/log/pods", None),
+            ("/k/pods/a/scratch", "/var/lib/kubelet", None),
+        ] {
+            let found = part_on_this_node(Path::new("/k"), Path::new(volume), sub_path);
+            assert_eq!(
+                found,
+                expected.map(|(ours, below)| (ours.into(), below.into())),
+                "{volume} {sub_path}"
+            );
+        }
+    }
 }

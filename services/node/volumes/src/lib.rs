@@ -112,7 +112,7 @@ impl Volumes {
     ) -> Result<Mounted, VolumeErrors> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let folder = self.pod_folder(uid);
-        let fresh = || Mounted { folder: folder.clone(), volumes: BTreeMap::new() };
+        let fresh = || Mounted { root: self.root.clone(), folder: folder.clone(), volumes: BTreeMap::new() };
         let mut mounted = self.mounted(uid).unwrap_or_else(fresh);
         let mut errors = Vec::new();
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::{VolumeError, file_error, mounts, subpath};
+use crate::{VolumeError, file_error, host_path, mounts, subpath};
 
 /// A pod's volumes, ready to be mounted into containers.
 #[derive(Debug, Clone, Default)]
 pub struct Mounted {
+    /// The kubelet's folder.
+    pub(crate) root: PathBuf,
     pub(crate) folder: PathBuf,
     pub(crate) volumes: BTreeMap<String, ReadyVolume>,
 }
@@ -61,7 +63,9 @@ impl Mounted {
         }
         let target = self.folder.join("volume-subpaths").join(volume).join(container).join(index.to_string());
         let failed = || file_error(volume, &format!("mounting its subPath {sub_path:?}"));
-        subpath::bind(whole, sub_path, &target).map_err(failed())?;
+        let (within, part) = host_path::part_on_this_node(&self.root, whole, sub_path)
+            .unwrap_or_else(|| (whole.clone(), sub_path.to_owned()));
+        subpath::bind(&within, &part, &target).map_err(failed())?;
         if !request.bidirectional {
             mounts::receive_only(&target).map_err(failed())?;
         }
