@@ -412,3 +412,43 @@ fn all<T>(list: &Option<Vec<T>>) -> &[T] {
 fn texts<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> BTreeSet<String> {
     addresses.map(IpAddr::to_string).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::AdminPolicy;
+
+    /// The table of a node that knows all of its cluster, which has one policy of this kind.
+    fn table(kind: &str, pod_cidr: &str) -> String {
+        let mut cluster = Cluster { pod_cidrs: vec![pod_cidr.parse().unwrap()], ..Cluster::default() };
+        let Cluster { policies, admin, baseline, groups, namespaces, pods, nodes, .. } = &mut cluster;
+        [policies.complete, groups.complete, namespaces.complete, pods.complete, nodes.complete] = [true; 5];
+        let key = (String::new(), "default".to_owned());
+        let policy =
+            AdminPolicy { priority: 0, subject: Default::default(), ingress: vec![], egress: vec![] };
+        match kind {
+            "admin" => admin.policies.items.extend([(key, policy)]),
+            "baseline" => baseline.policies.items.extend([(key, policy)]),
+            _ => policies.items.extend([(key, NetworkPolicySpec::default())]),
+        }
+        compile(&cluster).unwrap().transaction(None)
+    }
+
+    #[test]
+    fn admin_policies_leave_link_local_addresses_to_neighbour_discovery() {
+        for (kind, pod_cidr, closed) in [
+            ("admin", "fd52::/64", true),
+            // A link has such addresses even where pods have no IPv6.
+            ("admin", "10.244.0.0/24", true),
+            ("baseline", "10.244.0.0/24", true),
+            ("plain", "fd52::/64", false),
+        ] {
+            let table = table(kind, pod_cidr);
+            let discovery = table.find("nd-neighbor-advert } accept").unwrap();
+            for end in ["saddr", "daddr"] {
+                let dropped = table.find(&format!("input iifname \"veth*\" ip6 {end} fe80::/10 drop"));
+                assert_eq!(dropped.map(|at| at > discovery), closed.then_some(true), "{kind}: {table}");
+            }
+        }
+    }
+}
