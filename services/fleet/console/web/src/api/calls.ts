@@ -132,11 +132,29 @@ export const deleteJoinToken = (o: string, c: string, id: string) =>
   request<void>(`${cluster(o, c)}/join-tokens/${seg(id)}`, { method: "DELETE" });
 export const receipts = (o: string) => all<Receipt>(`${org(o)}/receipts`);
 
+/** Idempotency keys of what has not succeeded yet, by cluster and by what was asked. */
+const unsettled = new Map<string, Map<string, string>>();
+
+/**
+ * A restore may go on after its request has failed, so asking again sends the same key. Even after a refusal: that may
+ * only say that the first is still running, and the manager itself forgets the key of what it will not do.
+ */
+async function goBack(at: string, how: "restore" | "undelete", body: unknown): Promise<Restored> {
+  const asked = JSON.stringify([how, body]);
+  const keys = unsettled.get(at) ?? new Map<string, string>();
+  const idempotencyKey = keys.get(asked) ?? crypto.randomUUID();
+  unsettled.set(at, keys.set(asked, idempotencyKey));
+  const restored = await request<Restored>(`${at}/${how}`, { method: "POST", body, idempotencyKey });
+  // The cluster has moved on, so an earlier request's answer would be stale too.
+  unsettled.delete(at);
+  return restored;
+}
+
 export const restorePoints = (o: string, c: string) => request<RestorePoints>(`${cluster(o, c)}/restore-points`);
 export const restore = (o: string, c: string, body: { point: string; with_rbac: boolean }) =>
-  request<Restored>(`${cluster(o, c)}/restore`, { method: "POST", body });
+  goBack(cluster(o, c), "restore", body);
 export const undelete = (o: string, c: string, body: { resource: string; namespace?: string; name: string }) =>
-  request<Restored>(`${cluster(o, c)}/undelete`, { method: "POST", body });
+  goBack(cluster(o, c), "undelete", body);
 export const fork = (o: string, body: { source: string; name: string; point: string }) =>
   request<Fork>(`${org(o)}/forks`, { method: "POST", body });
 
