@@ -149,7 +149,7 @@ export function OrganizationLayout() {
           </Note>
         </div>
       )}
-      <Outlet />
+      <Outlet key={org} />
     </>
   );
 }

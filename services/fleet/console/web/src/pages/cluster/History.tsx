@@ -90,7 +90,8 @@ function Outcome({ of }: { of: Restored }) {
     <Note>
       Restored from revision {of.point.revision}: {of.written} written, {of.deleted} deleted.{" "}
       {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left as they are. `}
-      To take this back, restore to revision {of.previous_revision}.
+      Restoring the whole cluster to revision {of.previous_revision} takes this back, but also drops every other change
+      made since.
     </Note>
   );
 }

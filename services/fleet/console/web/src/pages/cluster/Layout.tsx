@@ -93,7 +93,8 @@ export function ClusterLayout() {
               <p>This takes a second or two; the page goes on by itself.</p>
             </Empty>
           ) : (
-            <Outlet />
+            // What a page remembers of one cluster must not be shown for the next.
+            <Outlet key={cluster.id} />
           )}
         </KubeContext>
       </ClusterContext>
