@@ -22,7 +22,7 @@ type FormDialogProps = {
   /** The button that opens it. */
   trigger: ReactElement<Record<string, unknown>>;
   submit: string;
-  /** Closes the dialog when it succeeds; what it throws is shown in the dialog. */
+  /** Closes the dialog when it succeeds; what it throws is shown in the dialog, or as a toast if that was closed. */
   onSubmit: (form: FormData) => Promise<void>;
   children: ReactNode;
 };
@@ -30,7 +30,7 @@ type FormDialogProps = {
 /** A dialog around a form. Its fields are remade each time it opens. */
 export function FormDialog({ title, trigger, submit, onSubmit, children }: FormDialogProps) {
   const [open, setOpen] = useState(false);
-  const form = useSubmit(onSubmit, () => setOpen(false));
+  const form = useSubmit(onSubmit, () => setOpen(false), sayError);
   return (
     <Dialog.Root
       open={open}
@@ -78,7 +78,7 @@ export function ConfirmDialog({ title, trigger, confirm, typed, onConfirm, child
   const id = useId();
   const [open, setOpen] = useState(false);
   const [text, setText] = useState("");
-  const form = useSubmit(onConfirm, () => setOpen(false));
+  const form = useSubmit(onConfirm, () => setOpen(false), sayError);
   const allowed = typed === undefined || text.trim() === typed;
   return (
     <AlertDialog.Root

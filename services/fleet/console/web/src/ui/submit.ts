@@ -14,8 +14,8 @@ export function useFieldError(name: string | undefined): string | undefined {
 
 export type Submit = ReturnType<typeof useSubmit>;
 
-/** A form's submit: one at a time, with what went wrong. */
-export function useSubmit(action: (form: FormData) => Promise<void>, done?: () => void) {
+/** A form's submit: one at a time, with what went wrong. `unseen` is told that if the form has left the page. */
+export function useSubmit(action: (form: FormData) => Promise<void>, done?: () => void, unseen?: (thrown: unknown) => void) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<ApiError>();
   return {
@@ -27,10 +27,11 @@ export function useSubmit(action: (form: FormData) => Promise<void>, done?: () =
       if (busy) return;
       setBusy(true);
       setError(undefined);
-      action(new FormData(event.currentTarget))
+      const form = event.currentTarget;
+      action(new FormData(form))
         .then(
           () => done?.(),
-          (thrown: unknown) => setError(asApiError(thrown)),
+          (thrown: unknown) => (unseen && !form.isConnected ? unseen(thrown) : setError(asApiError(thrown))),
         )
         .finally(() => setBusy(false));
     },

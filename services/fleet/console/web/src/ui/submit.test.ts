@@ -1,0 +1,26 @@
+import { createElement, type FormEvent } from "react";
+import { renderToString } from "react-dom/server";
+import { afterEach, expect, test, vi } from "vitest";
+import { sleep } from "../api/http";
+import { type Submit, useSubmit } from "./submit";
+
+afterEach(() => vi.unstubAllGlobals());
+
+test.each([
+  ["stays in a form that is open", true, []],
+  ["is told elsewhere if its form was closed meanwhile", false, ["refused"]],
+])("a failure %s", async (_, isConnected, expected) => {
+  vi.stubGlobal("FormData", class {});
+  const told: unknown[] = [];
+  let form: Submit | undefined;
+  function Page() {
+    form = useSubmit(() => Promise.reject("refused"), undefined, (thrown) => told.push(thrown));
+    return null;
+  }
+  renderToString(createElement(Page));
+  const currentTarget = { isConnected: true };
+  form?.onSubmit({ preventDefault() {}, currentTarget } as FormEvent<HTMLFormElement>);
+  currentTarget.isConnected = isConnected;
+  await sleep(0);
+  expect(told).toEqual(expected);
+});
