@@ -94,7 +94,7 @@ pub(crate) enum RestoreError {
     Future(Point),
     #[error("what would be restored does not fit into the cluster's quota")]
     OverQuota,
-    #[error("that state is larger than the quota of a new cluster")]
+    #[error("that state is larger than the quota of a new cluster; only the provider can fork it")]
     TooLargeToFork,
     #[error("an earlier restore of the cluster is not finished")]
     Unfinished,

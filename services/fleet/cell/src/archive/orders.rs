@@ -11,7 +11,7 @@ use fleet_rpc::{
     RestoreClusterResponse,
 };
 use store_archive::{Moment, Point, Window};
-use store_mvcc::{Key, Revision};
+use store_mvcc::{Key, Limits, Revision};
 use tonic::{Code, Status};
 
 use super::RestoreError;
@@ -46,12 +46,9 @@ pub(crate) async fn verify(
     let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
     let past = cell.archiver.read(id, hosted.as_deref(), point(asked)).await?;
     let (found, now) = (state(past.generation, past.at), cell.clock.now());
-    let fits = tokio::task::spawn_blocking(move || !for_fork || restore::fits_new_cluster(&past, now));
-    if fits.await.map_err(|_| RestoreError::Interrupted)? {
-        Ok(found)
-    } else {
-        Err(RestoreError::TooLargeToFork.into())
-    }
+    let check = move || if for_fork { restore::check_fork(&past, Limits::DEFAULT, now) } else { Ok(()) };
+    tokio::task::spawn_blocking(check).await.map_err(|_| RestoreError::Interrupted)??;
+    Ok(found)
 }
 
 pub(crate) async fn restore(
@@ -61,9 +58,10 @@ pub(crate) async fn restore(
 ) -> Result<RestoreClusterResponse, Status> {
     let kind = match request.action.ok_or_else(|| Status::invalid_argument("no action"))? {
         Action::InPlace(action) => Kind::Restore { with_rbac: action.with_rbac },
-        Action::ForkOf(id) => {
-            Kind::Fork { source: id.parse().map_err(|_| Status::invalid_argument("no source"))? }
-        }
+        Action::ForkOf(id) => Kind::Fork {
+            source: id.parse().map_err(|_| Status::invalid_argument("no source"))?,
+            may_raise_quota: request.may_raise_quota,
+        },
         Action::Undelete(object) => {
             let key = tenant_restore::key_of(&object.resource, object.namespace.as_deref(), &object.name);
             let Key { collection, name } = key.map_err(RestoreError::from)?;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use base_ids::TenantId;
 use serde::{Deserialize, Serialize};
-use store_archive::{Past, Point};
-use store_mvcc::{Command, Entries, Expect, Key, Limits, Op, Rejected, Revision, Space, Term, Value};
+use store_archive::{Backlog, Past, Point};
+use store_mvcc::{Command, Entries, Expect, Key, Limits, Op, Quota, Rejected, Revision, Space, Term, Value};
 use store_raft::{Group, WriteError};
 use tenant_restore::{Plan, UndeleteError};
 use tokio::sync::{Mutex, watch};
@@ -34,6 +34,8 @@ const COMMAND_BYTES: usize = 2 << 20;
 const OP_BYTES: usize = 256;
 /// What a job's own entry takes of the quota, generously.
 const JOB_BYTES: i64 = 2048;
+/// Up to here a fork whose quota is raised gets room to grow: the largest quota that the manager sets.
+const LARGEST_QUOTA: u64 = 1 << 30;
 /// Plans made for one job while clients' writes get in the way.
 const PLANS: u32 = 5;
 /// Between two looks of a leader whose loops wait for a restore.
@@ -46,9 +48,18 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Kind {
-    Restore { with_rbac: bool },
-    Fork { source: TenantId },
-    Undelete { collection: Arc<str>, name: Arc<str> },
+    Restore {
+        with_rbac: bool,
+    },
+    Fork {
+        source: TenantId,
+        #[serde(default)]
+        may_raise_quota: bool,
+    },
+    Undelete {
+        collection: Arc<str>,
+        name: Arc<str>,
+    },
 }
 
 /// A restore as the cluster's store remembers it.
@@ -60,7 +71,7 @@ pub(super) struct Job {
     pub(super) generation: u64,
     pub(super) revision: u64,
     pub(super) at_ms: i64,
-    /// Where the cluster was before; restoring to it undoes this.
+    /// Where the cluster was before the first command; restoring to it undoes this.
     pub(super) previous_revision: u64,
     pub(super) written: u64,
     pub(super) deleted: u64,
@@ -156,7 +167,7 @@ pub(super) async fn start(
         return finish(archiver, hosted, term, job).await;
     }
     let past = match &kind {
-        Kind::Fork { source } => archiver.read(*source, None, point).await?,
+        Kind::Fork { source, .. } => archiver.read(*source, None, point).await?,
         // It takes the place of one that is half done, and so is the way out of one that cannot be finished.
         Kind::Restore { .. } => {
             // What is about to be overwritten has to be in the archive.
@@ -175,7 +186,7 @@ pub(super) async fn start(
         generation: past.generation,
         revision: past.at.revision.0,
         at_ms: past.at.at_ms,
-        previous_revision: space.revision().0,
+        previous_revision: 0,
         written: 0,
         deleted: 0,
         rbac_withheld: 0,
@@ -226,15 +237,15 @@ pub(super) fn is_incomplete(space: &Space) -> bool {
     space.get(&INCOMPLETE).is_some()
 }
 
-/// Whether a fork of `past` is within the quota that a new cluster has, its own first objects aside.
-pub(super) fn fits_new_cluster(past: &Past, now: Timestamp) -> bool {
+/// Refuses a fork of `past` that is over the quota of a new cluster with `limits`, its own first objects aside.
+pub(super) fn check_fork(past: &Past, limits: Limits, now: Timestamp) -> Result<(), RestoreError> {
     let plan = tenant_restore::fork(&Entries::default(), &past.entries, now);
-    plan.growth_bytes + JOB_BYTES <= Limits::DEFAULT.quota_bytes.cast_signed()
-        && plan.growth_keys < Limits::DEFAULT.quota_keys.cast_signed()
+    let fits = larger_quota(&Space::new(limits), &plan).is_none();
+    if fits { Ok(()) } else { Err(RestoreError::TooLargeToFork) }
 }
 
 async fn finish(archiver: &Archiver, hosted: &Hosted, term: Term, job: Job) -> Result<Job, RestoreError> {
-    let source = if let Kind::Fork { source } = job.kind {
+    let source = if let Kind::Fork { source, .. } = job.kind {
         source
     } else {
         // Clients have gone on writing since it was interrupted, and that is about to be overwritten too.
@@ -282,7 +293,8 @@ async fn apply(
         let plan = tokio::task::spawn_blocking(move || plan(&kind, &space, &past, now));
         let plan = plan.await.map_err(|_| RestoreError::Interrupted)??;
         job.rbac_withheld = plan.rbac_withheld as u64;
-        match write(hosted, term, &mut job, plan.ops, now).await {
+        make_room(hosted.group(), term, &job.kind, &plan, now).await?;
+        match write(hosted.group(), &hosted.archiving.backlog, term, &mut job, plan.ops, now).await {
             Err(WriteError::Rejected(Rejected::Conflict { .. })) if plans < PLANS => {}
             Err(error) => return Err(error.into()),
             Ok(()) => {
@@ -295,7 +307,7 @@ async fn apply(
 
 fn plan(kind: &Kind, space: &Space, past: &Past, now: Timestamp) -> Result<Plan, RestoreError> {
     let current = space.entries();
-    let plan = match kind {
+    Ok(match kind {
         Kind::Restore { with_rbac } => tenant_restore::restore(&current, &past.entries, *with_rbac, now),
         Kind::Fork { .. } => tenant_restore::fork(&current, &past.entries, now),
         Kind::Undelete { collection, name } => {
@@ -305,29 +317,63 @@ fn plan(kind: &Kind, space: &Space, past: &Past, now: Timestamp) -> Result<Plan,
             }
             tenant_restore::undelete(&current, &past.entries, &root, now)?
         }
+    })
+}
+
+/// Refuses a plan that does not fit into the cluster's quota, unless the job may raise that.
+async fn make_room(
+    group: &Group,
+    term: Term,
+    kind: &Kind,
+    plan: &Plan,
+    now: Timestamp,
+) -> Result<(), RestoreError> {
+    let Some(quota) = larger_quota(group.space(), plan) else { return Ok(()) };
+    if !matches!(kind, Kind::Fork { may_raise_quota: true, .. }) {
+        return Err(RestoreError::OverQuota);
+    }
+    let ops = vec![quota.to_op()];
+    group
+        .write(Command { ops, fence: Some(term), at_ms: now.as_millisecond(), ..Command::default() })
+        .await?;
+    Ok(())
+}
+
+/// `None` if `plan` fits. Otherwise what it needs and a quarter more, so that the cluster begins without an alarm.
+fn larger_quota(space: &Space, plan: &Plan) -> Option<Quota> {
+    let enough = |quota: u64, needed: u64| {
+        if needed <= quota { quota } else { (needed + needed / 4).min(LARGEST_QUOTA).max(needed) }
     };
     let (usage, quota) = (space.usage(), space.quota());
-    let fits = usage.bytes.saturating_add_signed(plan.growth_bytes + JOB_BYTES) <= quota.bytes
-        && usage.keys.saturating_add_signed(plan.growth_keys + 1) <= quota.keys;
-    if fits { Ok(plan) } else { Err(RestoreError::OverQuota) }
+    let larger = Quota {
+        bytes: enough(quota.bytes, usage.bytes.saturating_add_signed(plan.growth_bytes + JOB_BYTES)),
+        // The job is a key, and so is a quota that is raised.
+        keys: enough(quota.keys, usage.keys.saturating_add_signed(plan.growth_keys + 2)),
+    };
+    (larger != quota).then_some(larger)
 }
 
 /// Commits `ops`, each command together with how far the job is then. They all have one time, so that no point in
 /// time is in the middle of them.
 async fn write(
-    hosted: &Hosted,
+    group: &Group,
+    backlog: &Backlog,
     term: Term,
     job: &mut Job,
     ops: Vec<Op>,
     now: Timestamp,
 ) -> Result<(), WriteError> {
+    // Not before the plan is made: clients go on writing, and an undo has to bring back all that the plan deletes.
+    if job.written + job.deleted == 0 {
+        job.previous_revision = group.space().revision().0;
+    }
     let mut rest = ops.into_iter();
     loop {
         let (mut ops, mut bytes, mut next) = (Vec::new(), 0, job.clone());
         while bytes < COMMAND_BYTES
             && let Some(op) = rest.next()
         {
-            let replaced = hosted.group().space().get(op.key());
+            let replaced = group.space().get(op.key());
             bytes += OP_BYTES + op.weight() + replaced.map_or(0, |entry| entry.value.len());
             match op {
                 Op::Put { .. } => next.written += 1,
@@ -341,12 +387,11 @@ async fn write(
         if is_last && matches!(job.kind, Kind::Restore { .. }) {
             ops.push(delete(&INCOMPLETE));
         }
-        hosted
-            .group()
+        group
             .write(Command { ops, fence: Some(term), at_ms: now.as_millisecond(), ..Command::default() })
             .await?;
         // This writes faster than the cell's rounds look.
-        hosted.archiving.backlog.collect(hosted.group().space());
+        backlog.collect(group.space());
         *job = next;
         if is_last {
             return Ok(());
@@ -373,15 +418,100 @@ fn stored(space: &Space, key: &Key) -> Option<Job> {
 
 #[cfg(test)]
 mod tests {
-    use store_mvcc::Quota;
+    use store_archive::Moment;
 
     use super::*;
 
+    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
+    fn cluster(limits: Limits) -> (Group, Term, Backlog) {
+        let group = Group::in_memory_with(Space::from_entries(limits, Revision(1), Entries::default()));
+        let term = group.leadership().borrow().unwrap();
+        (group, term, Backlog::new(tenant_restore::is_archived))
+    }
+
+    fn job(kind: Kind) -> Job {
+        Job {
+            request: String::new(),
+            kind,
+            generation: 0,
+            revision: 0,
+            at_ms: 0,
+            previous_revision: 0,
+            written: 0,
+            deleted: 0,
+            rbac_withheld: 0,
+        }
+    }
+
+    fn thing(number: usize) -> Key {
+        Key::new("things", number.to_string())
+    }
+
+    /// As a client does; returns the revision.
+    async fn create(group: &Group, number: usize) -> u64 {
+        let ops = vec![put(&thing(number), vec![0; 1000])];
+        group.write(Command { ops, ..Command::default() }).await.unwrap();
+        group.space().revision().0
+    }
+
+    #[tokio::test]
+    async fn only_the_provider_s_fork_gets_a_larger_quota_and_only_if_it_needs_one() {
+        let (source, ..) = cluster(Limits::DEFAULT);
+        for number in 0..100 {
+            create(&source, number).await;
+        }
+        let at = Moment { revision: source.space().revision(), at_ms: 0 };
+        let past = Past { generation: 0, at, entries: source.space().entries() };
+        for (limits, fits) in [
+            (Limits::DEFAULT, true),
+            (Limits { quota_bytes: 50_000, ..Limits::DEFAULT }, false),
+            (Limits { quota_keys: 50, ..Limits::DEFAULT }, false),
+        ] {
+            assert_eq!(matches!(check_fork(&past, limits, NOW), Err(RestoreError::TooLargeToFork)), !fits);
+            let (group, term, backlog) = cluster(limits);
+            let (space, default) = (group.space(), group.space().quota());
+            let [tenant_s, provider_s] = [false, true]
+                .map(|may_raise_quota| Kind::Fork { source: TenantId::generate(), may_raise_quota });
+            let plan = plan(&tenant_s, space, &past, NOW).unwrap();
+            let answer = make_room(&group, term, &tenant_s, &plan, NOW).await;
+            assert_eq!((matches!(answer, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
+
+            make_room(&group, term, &provider_s, &plan, NOW).await.unwrap();
+            write(&group, &backlog, term, &mut job(provider_s), plan.ops, NOW).await.unwrap();
+            assert_eq!(space.snapshot("things").entries.len(), 100);
+            assert_eq!((space.quota() == default, space.alarms()), (fits, Default::default()));
+        }
+    }
+
+    #[test]
+    fn room_to_grow_ends_at_the_largest_quota() {
+        for (state_mib, quota_mib) in [(511, None), (600, Some(750)), (1000, Some(1024)), (1050, Some(1050))]
+        {
+            let plan = Plan { growth_bytes: state_mib << 20, ..Plan::default() };
+            let quota = larger_quota(&Space::new(Limits::DEFAULT), &plan);
+            assert_eq!(quota.map(|quota| quota.bytes >> 20), quota_mib);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_undo_point_follows_clients_until_the_first_command_is_committed() {
+        let (group, term, backlog) = cluster(Limits::DEFAULT);
+        let mut job = job(Kind::Restore { with_rbac: false });
+        let conflict = || Op::Delete { key: thing(0), expect: Expect::At(Revision(1)) };
+        create(&group, 0).await;
+        write(&group, &backlog, term, &mut job, vec![conflict()], NOW).await.unwrap_err();
+        let late = create(&group, 1).await;
+        let two_commands = vec![delete(&thing(1)), put(&thing(2), vec![0; COMMAND_BYTES]), conflict()];
+        write(&group, &backlog, term, &mut job, two_commands, NOW).await.unwrap_err();
+        let mut job = stored(group.space(), &PENDING).unwrap();
+        write(&group, &backlog, term, &mut job, vec![delete(&thing(0))], NOW).await.unwrap();
+        assert_eq!(stored(group.space(), &FINISHED).unwrap().previous_revision, late);
+    }
+
     #[tokio::test]
     async fn giving_up_opens_the_gate_even_over_quota_but_only_for_the_leader() {
-        let group =
-            Group::in_memory_with(Space::from_entries(Limits::DEFAULT, Revision(1), Entries::default()));
-        let (gate, term) = (Gate::default(), group.leadership().borrow().unwrap());
+        let (gate, (group, term, _)) = (Gate::default(), cluster(Limits::DEFAULT));
         for op in [put(&PENDING, vec![0; 100]), Quota { bytes: 1, keys: 1 }.to_op()] {
             group.write(Command { ops: vec![op], ..Command::default() }).await.unwrap();
         }

@@ -11,6 +11,8 @@ use super::{Db, DbError, Read, Row, sql};
 pub(crate) struct Origin {
     pub(crate) source: TenantId,
     pub(crate) state: ArchivedState,
+    /// Whether the provider asked for the fork: nobody else may grant it more than the default quota.
+    pub(crate) by_provider: bool,
 }
 
 impl Read for Origin {
@@ -20,26 +22,29 @@ impl Read for Origin {
             revision: row.number("revision")?.cast_unsigned(),
             unix_ms: row.number("changed_ms")?,
         };
-        Ok(Origin { source: row.parsed("source_id")?, state })
+        Ok(Origin { source: row.parsed("source_id")?, state, by_provider: row.flag("by_provider")? })
     }
 }
 
 impl Db {
     /// `None` for a cluster that is no fork.
     pub(crate) async fn origin(&self, id: TenantId) -> Result<Option<Origin>, DbError> {
-        let select =
-            "SELECT source_id, generation, revision, changed_ms FROM cluster_origins WHERE cluster_id = $1";
+        let select = "SELECT source_id, generation, revision, changed_ms, by_provider
+             FROM cluster_origins WHERE cluster_id = $1";
         self.one(sql(select).bind(id)).await
     }
 }
 
 pub(super) async fn insert_origin(tx: &mut Tx, id: TenantId, origin: Origin) -> Result<(), DbError> {
-    let insert = sql("INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms)
-         VALUES ($1, $2, $3, $4, $5)")
+    let insert = sql(
+        "INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms, by_provider)
+         VALUES ($1, $2, $3, $4, $5, $6)",
+    )
     .bind(id)
     .bind(origin.source)
     .bind(origin.state.generation.cast_signed())
     .bind(origin.state.revision.cast_signed())
-    .bind(origin.state.unix_ms);
+    .bind(origin.state.unix_ms)
+    .bind(origin.by_provider);
     tx.run(insert).await.map(drop)
 }

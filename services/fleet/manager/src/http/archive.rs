@@ -112,7 +112,11 @@ pub(super) async fn fork(
     // Before anything is made, so that a point that cannot be read leaves no cluster behind.
     let origin = match state.db.origin(TenantId::from_uuid(new.id)).await? {
         Some(earlier) => earlier,
-        None => Origin { source: source.id, state: verify(&state, &source, request.point, true).await? },
+        None => {
+            let by_provider = at.caller.is_provider();
+            let found = verify(&state, &source, request.point, !by_provider).await?;
+            Origin { source: source.id, state: found, by_provider }
+        }
     };
     let provider = Some(source.provider).filter(|name| !name.is_empty());
     let cluster = CreateCluster {
@@ -126,13 +130,14 @@ pub(super) async fn fork(
     Ok((status, headers, Json(Fork { cluster, point: shown(origin.state) })))
 }
 
-async fn verify(state: &State, cluster: &Cluster, point: Point, for_fork: bool) -> Answer<ArchivedState> {
+/// With `must_fit`, a state over the quota of a new cluster is refused.
+async fn verify(state: &State, cluster: &Cluster, point: Point, must_fit: bool) -> Answer<ArchivedState> {
     serves(cluster)?;
     let found = archive::ask_any(state, cluster, |mut cell| async move {
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),
             point: Some(asked(point)),
-            for_fork,
+            for_fork: must_fit,
         };
         cell.verify_restore_point(request).await
     });
@@ -153,6 +158,7 @@ async fn carry_out(
         request_id: new.id.to_string(),
         point: Some(asked(point)),
         action: Some(action),
+        may_raise_quota: false,
     };
     let done = archive::restore(state, &at.cluster, &request).await.map_err(|error| match error {
         DriveError::Cell(status) if status.code() == Code::DataLoss => {

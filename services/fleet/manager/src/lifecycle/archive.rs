@@ -19,6 +19,7 @@ pub(super) async fn fill(state: &State, cluster: &Cluster) -> Result<(), DriveEr
         request_id: cluster.id.to_string(),
         point: Some(ArchivePoint { which: Some(Which::Exact(origin.state)) }),
         action: Some(Action::ForkOf(origin.source.to_string())),
+        may_raise_quota: origin.by_provider,
     };
     restore(state, cluster, &request).await.map(drop)
 }
