@@ -24,7 +24,7 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/le
 fn idle_clusters_cool_down_and_miss_nothing() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let words = ["--doze-after", "1s", "--hibernate-after", "2s"].map(str::to_owned).into();
-    let env = vec![("ROADSTEAD_LOG", "info,openraft=error,fleet_cell::temperature=debug".to_owned())];
+    let env = vec![("ROADSTEAD_LOG", "info,openraft=error,fleet_cell=debug".to_owned())];
     let mut fleet = Fleet::start(Options { cells: 3, demo: false, words, env, ..Options::default() })?;
     let outcome = runtime.block_on(async {
         fleet.client()?.create_organization(&"cool".parse()?).await?;
@@ -35,6 +35,7 @@ fn idle_clusters_cool_down_and_miss_nothing() -> Result<()> {
             an_io_error_at_a_wake_passes(&fleet),
             no_request_fails_while_it_comes_and_goes(&fleet),
             it_dozes_with_a_node_and_notices_its_death(&fleet),
+            what_is_packed_is_read_back(&fleet),
         )?;
         fleet.kill()?;
         fleet.start_again()?;
@@ -191,6 +192,36 @@ async fn it_dozes_with_a_node_and_notices_its_death(fleet: &Fleet) -> Result<()>
     Ok(())
 }
 
+/// Cells do not say whose objects they pack, but no other cluster here has enough. One replica, since followers pack
+/// without dozing.
+async fn what_is_packed_is_read_back(fleet: &Fleet) -> Result<()> {
+    let cluster = Cluster::create(fleet, "packing", 1).await?;
+    let _no_hibernation = cluster.watch("/api/v1/nodes?watch=1").await?;
+    let (path, first) = (format!("{MAPS}/large"), revision(&cluster.write("large").await?)?);
+    let mut versions = Vec::new();
+    for letter in ["a", "b", "c", "d"] {
+        let large = json!({"metadata": {"name": "large"}, "data": {"x": letter.repeat(70_000)}});
+        let (code, written) = cluster.api.call(Method::PUT, &path, Some(&large)).await?;
+        ensure!(code == 200, "{written}");
+        versions.push(written);
+    }
+    for said in ["doze: packed", "history packed"] {
+        until(said, async || Ok(logged(fleet, &[said])? > 0)).await?;
+    }
+    ensure!(Some(&cluster.api.get(&path).await?) == versions.last(), "it was unpacked as something else");
+
+    let from_first = format!("{MAPS}?watch=1&fieldSelector=metadata.name%3Dlarge&resourceVersion={first}");
+    let (mut watch, mut seen) = (cluster.watch(&from_first).await?, String::new());
+    while seen.matches('\n').count() < versions.len() {
+        seen += &String::from_utf8_lossy(&watch.chunk().await?.context("the watch ended")?);
+    }
+    for (line, version) in seen.lines().zip(versions) {
+        let event: Value = serde_json::from_str(line)?;
+        ensure!(event == json!({"type": "MODIFIED", "object": version}), "not as written: {line:.300}");
+    }
+    Ok(())
+}
+
 async fn a_restart_changes_nothing(fleet: &Fleet, mut idle: Cluster, mut held: Cluster) -> Result<()> {
     for cluster in [&mut idle, &mut held] {
         (cluster.manager, cluster.api) = (fleet.client()?, ApiClient::new(&cluster.config)?);
@@ -237,12 +268,7 @@ impl Cluster {
 
     /// How often its cells have said so.
     fn logged(&self, fleet: &Fleet, word: &str) -> Result<usize> {
-        let mut count = 0;
-        for cell in 1..=3 {
-            let log = std::fs::read_to_string(fleet.data().join(format!("logs/cell-{cell}.log")))?;
-            count += log.lines().filter(|line| line.contains(&self.id) && line.contains(word)).count();
-        }
-        Ok(count)
+        logged(fleet, &[&self.id, word])
     }
 
     async fn write(&self, name: &str) -> Result<Value> {
@@ -252,6 +278,16 @@ impl Cluster {
     async fn watch(&self, path: &str) -> Result<Response> {
         Ok(self.api.request(Method::GET, path).timeout(2 * PATIENCE).send().await?.error_for_status()?)
     }
+}
+
+/// Lines in the cells' logs that have all of `words`.
+fn logged(fleet: &Fleet, words: &[&str]) -> Result<usize> {
+    let mut count = 0;
+    for cell in 1..=3 {
+        let log = std::fs::read_to_string(fleet.data().join(format!("logs/cell-{cell}.log")))?;
+        count += log.lines().filter(|line| words.iter().all(|word| line.contains(word))).count();
+    }
+    Ok(count)
 }
 
 fn revision(object: &Value) -> Result<u64> {

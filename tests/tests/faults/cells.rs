@@ -104,6 +104,20 @@ impl Cells {
         Ok(kill(Pid::from_raw(i32::try_from(process.id())?), signal)?)
     }
 
+    /// Every sync of the cell's log fails from a moment later on. The process that is returned ends with the cell.
+    pub fn fail_syncs(&self, cell: usize) -> Result<Child> {
+        let process = self.processes[cell].as_ref().context("the cell does not run")?;
+        let writer = fs::read_dir(format!("/proc/{}/task", process.id()))?
+            .flatten()
+            .find(|thread| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"store-log\n"))
+            .context("no thread writes the log")?;
+        Command::new("strace")
+            .args(["-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO", "-p"])
+            .arg(writer.file_name())
+            .spawn()
+            .context("strace does not start; `cargo xtask packages` installs it")
+    }
+
     /// Whether the cell has ended by itself, with an error.
     pub fn has_failed(&mut self, cell: usize) -> Result<bool> {
         let process = self.processes[cell].as_mut().context("the cell does not run")?;
@@ -189,7 +203,7 @@ impl Cells {
         Ok(serde_json::from_slice(&fs::read(self.path(cell, "config.json"))?)?)
     }
 
-    fn address(&self, cell: usize, which: &str) -> Result<SocketAddr> {
+    pub fn address(&self, cell: usize, which: &str) -> Result<SocketAddr> {
         Ok(self.config(cell)?[which].as_str().context("no address")?.parse()?)
     }
 

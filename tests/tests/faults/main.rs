@@ -6,6 +6,7 @@
 
 mod cells;
 mod clients;
+mod fsync;
 mod pause;
 mod refusals;
 mod rounds;

@@ -1,13 +1,18 @@
 //! What a cell must not believe is refused, the log says why, and the cluster goes on.
 //!
-//! Not here: a message in an unknown format, which takes a client that speaks as a cell (`fleet/cell`, `tests`).
+//! Not here: a message in an unknown format (`fleet/cell`, `tests`).
 
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use base_ids::TenantId;
 use base_net::pki::{Ca, Profile, YEAR};
+use fleet_rpc::peer_client::PeerClient;
+use fleet_rpc::{Hello, PeerCall, PeerFrame};
+use futures::{StreamExt, stream};
 use reqwest::Method;
 use serde_json::Value;
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::cells::{ALL, Cells, others, with_cells};
 use crate::clients::{CONFIG_MAPS, Load};
@@ -30,6 +35,30 @@ fn altered_frames_foreign_certificates_and_unknown_formats_are_refused() -> Resu
             load.check(cells).await.map(drop)
         },
     )
+}
+
+#[test]
+fn a_replayed_join_is_refused() -> Result<()> {
+    // Format, from nobody, to anybody, join, at membership 0: what the first cell to be rebuilt has sent.
+    const JOIN: &[u8] = &[3, 0, 0, 9, 0];
+    with_cells("refusals::a_replayed_join_is_refused", async |cells| {
+        let load = Load::start(cells, 0).await?;
+        let wiped = others(cells.leader().await?)[0];
+        cells.kill(wiped)?;
+        for folder in ["store/log", "store/checkpoints"] {
+            fs::remove_dir_all(cells.path(wiped, folder))?;
+        }
+        cells.start(wiped)?;
+        cells.serves(wiped).await?;
+        let answer = eventually("a leader who is not busy answers", async || {
+            let answer = ask(cells, wiped, cells.leader().await?, JOIN).await?;
+            ensure!(!answer.contains("refused") || answer.contains("is about membership"), "{answer}");
+            Ok(answer)
+        })
+        .await?;
+        ensure!(answer.contains("join refused: the request is about membership 0"), "{answer:?}");
+        load.check(cells).await.map(drop)
+    })
 }
 
 /// Two bytes are overwritten in packets that are long enough to carry an entry. Loopback checks no sums.
@@ -97,4 +126,27 @@ async fn unknown_format(cells: &mut Cells, cell: usize) -> Result<()> {
         bytes[..32].copy_from_slice(&header);
     })?;
     Ok(())
+}
+
+/// Sends a message to the replica on `to`, with the certificate of `from`.
+async fn ask(cells: &Cells, from: usize, to: usize, message: &'static [u8]) -> Result<String> {
+    let text =
+        |cell, field: &'static str| cells.config(cell)?[field].as_str().map(str::to_owned).context(field);
+    base_net::tls::install_crypto_provider();
+    let tls = ClientTlsConfig::new()
+        .ca_certificate(Certificate::from_pem(text(from, "ca_pem")?))
+        .identity(Identity::from_pem(text(from, "cert_pem")?, text(from, "key_pem")?))
+        .domain_name(format!("{}.cell.roadstead", text(to, "id")?));
+    let endpoint = Endpoint::from_shared(format!("https://{}", cells.address(to, "rpc_listen")?))?;
+    let mut client = PeerClient::new(endpoint.tls_config(tls)?.connect().await?);
+    let hello = Some(Hello { cell_id: text(from, "id")?, ..Hello::default() });
+    let cluster_id = cells.cluster.parse::<TenantId>()?.as_uuid().as_bytes().to_vec().into();
+    let calls = vec![PeerCall { id: 1, cluster_id, message: message.into() }];
+    let frames = [PeerFrame { hello, ..PeerFrame::default() }, PeerFrame { calls, ..PeerFrame::default() }];
+    let mut inbound = client.exchange(stream::iter(frames).chain(stream::pending())).await?.into_inner();
+    loop {
+        if let Some(answer) = inbound.message().await?.context("no answer")?.answers.pop() {
+            return Ok(String::from_utf8_lossy(&answer.message).into_owned());
+        }
+    }
 }

@@ -120,6 +120,9 @@ async fn losses(fleet: &mut Fleet) -> Result<()> {
     run(fleet, &format!("cell resume cell-{dead}"))?;
 
     let survivor = directly(fleet, cells[2], &config)?;
+    serves(fleet, cells[2]).await?;
+    let running = survivor.request(Method::GET, &format!("{CONFIG_MAPS}?watch=1")).timeout(PATIENCE);
+    let running = running.send().await?.error_for_status()?;
     let paused = [Paused::cell(fleet, cells[0])?, Paused::cell(fleet, cells[1])?];
     let (read, write, ready) = tokio::try_join!(
         survivor.request(Method::GET, CONFIG_MAPS).send(),
@@ -132,6 +135,8 @@ async fn losses(fleet: &mut Fleet) -> Result<()> {
     }
     ensure!(ready.text().await?.contains("[-]raft failed"));
     ensure!(survivor.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await?.to_string().contains("kept"));
+    let ended = tokio::time::timeout(Duration::from_secs(2), running.text()).await;
+    ensure!(ended.is_err(), "a running watch ended: {ended:?}");
 
     let recover = format!(
         "cell recover --force-new-group --config {} --cluster {}",

@@ -32,6 +32,9 @@ const POSTGRES: Need = ("/usr/lib/postgresql", "postgresql");
 /// Gives each cell of a test a wall clock of its own.
 const FAKETIME: Need = ("/usr/share/doc/libfaketime", "libfaketime");
 
+/// Makes a running cell's fsync fail.
+const STRACE: Need = ("/usr/bin/strace", "strace");
+
 pub fn install_for_nodes() -> Result<()> {
     install(NODE)
 }
@@ -39,8 +42,18 @@ pub fn install_for_nodes() -> Result<()> {
 pub fn install_for_tests() -> Result<()> {
     // A pod borrows curl from the machine to ask the API who it is; the console is shown in Chromium.
     install(
-        &[NODE, &[KUBECTL, ("/usr/bin/curl", "curl"), ("/usr/bin/chromium", "chromium"), POSTGRES, FAKETIME]]
-            .concat(),
+        &[
+            NODE,
+            &[
+                KUBECTL,
+                ("/usr/bin/curl", "curl"),
+                ("/usr/bin/chromium", "chromium"),
+                POSTGRES,
+                FAKETIME,
+                STRACE,
+            ],
+        ]
+        .concat(),
     )
 }
 

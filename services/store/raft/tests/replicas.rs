@@ -70,6 +70,27 @@ async fn any_replica_takes_writes_and_reads_its_own_and_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn linearizable_reads_cause_no_sync() {
+    let cells = Cells::start(plain).await;
+    let syncs = || [0, 1, 2].map(|place| cells.host(place).log_stats().syncs);
+    let founded = syncs();
+    let written = cells.group(0).await.write(create("a")).await.expect("a write")[0].revision;
+    assert_ne!(syncs(), founded);
+    // The write's last syncs may fall into some rounds; those of reads would fall into all.
+    for round in 0.. {
+        let before = syncs();
+        for place in [0, 1, 2].repeat(10) {
+            assert_eq!(cells.group(place).await.read_index().await.expect("a barrier"), written);
+        }
+        if syncs() == before {
+            break;
+        }
+        assert!(round < 20, "from {before:?} syncs to {:?}", syncs());
+    }
+    cells.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_of_the_leader_s_loop_is_never_sent_on() {
     let cells = Cells::start(plain).await;
     let leader = cells.leader(&[0, 1, 2]).await;
@@ -187,7 +208,10 @@ async fn a_fleet_that_was_off_finds_a_leader() {
 async fn without_a_majority_clients_hear_so_within_two_seconds_and_old_reads_go_on() {
     let cells = Cells::start(plain).await;
     let leader = cells.leader(&[0, 1, 2]).await;
-    cells.group(leader).await.write(create("a")).await.expect("a write");
+    let revision = cells.group(leader).await.write(create("a")).await.expect("a write")[0].revision;
+    for place in 0..3 {
+        reaches(&cells.group(place).await, revision).await;
+    }
     for cell in &cells.ids {
         cells.net.cut_off(*cell, &cells.ids);
     }
@@ -197,7 +221,7 @@ async fn without_a_majority_clients_hear_so_within_two_seconds_and_old_reads_go_
         let (written, read) = tokio::join!(group.write(create("b")), group.read_index());
         assert!(written.is_err() && read.is_err(), "{written:?} {read:?}");
         assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
-        assert!(group.space().snapshot("things").entries.len() <= 1);
+        assert_eq!(contents(&group), [("a".to_owned(), revision.0, bytes::Bytes::from("x"))]);
     }
     cells.net.heal();
     let group = cells.group((leader + 1) % 3).await;

@@ -287,3 +287,58 @@ async fn silence(heard: &Mutex<Instant>) {
         tokio::time::sleep(left.max(Duration::from_millis(10))).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use base_net::pki::Issued;
+    use base_net::tasks::Tasks;
+
+    use super::*;
+
+    /// A link whose connection takes no frame but those that the test reads.
+    fn connected() -> (Arc<Link>, mpsc::Receiver<PeerFrame>) {
+        let peers = Peers {
+            me: CellId::generate(),
+            boot: 1,
+            address: Default::default(),
+            ca_pem: String::new(),
+            identity: Issued { cert_pem: String::new(), key_pem: String::new() },
+            links: RwLock::default(),
+            held: Mutex::default(),
+            held_changes: watch::Sender::new(0),
+            elsewhere: RwLock::default(),
+            next_exchange: AtomicU64::new(0),
+            tasks: Tasks::new(),
+        };
+        let link = Arc::new(Link::new(CellId::generate(), ([127, 0, 0, 1], 1).into()));
+        let ((calls, queue), (frames, outbound)) = (mpsc::channel(QUEUE), mpsc::channel(FRAMES));
+        let client = PeerClient::new(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
+        *link.session.write() =
+            Some(Session { boot: 1, heard: Arc::new(Mutex::new(Instant::now())), calls, client });
+        let sending = link.clone();
+        tokio::spawn(async move { send(&sending, &peers, queue, frames).await });
+        (link, outbound)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn groups_share_frames_and_wait_for_a_connection_that_is_behind() {
+        const GROUPS: usize = 3 * QUEUE;
+        for (message_bytes, in_a_frame) in [(1, FRAME_CALLS), (FRAME_BYTES / 8, 8)] {
+            let ((link, mut frames), message) = (connected(), Bytes::from(vec![0; message_bytes]));
+            for _ in 0..GROUPS {
+                let (link, message) = (link.clone(), message.clone());
+                tokio::spawn(async move { link.call(TenantId::generate(), message).await });
+            }
+            tokio::time::sleep(BEAT).await;
+            let taken = link.waiting.lock().len();
+            assert!((QUEUE..=QUEUE + (FRAMES + 1) * in_a_frame).contains(&taken), "{taken} were taken");
+
+            let (mut sizes, deadline) = (Vec::new(), Instant::now() + SILENCE);
+            while sizes.iter().sum::<usize>() < GROUPS {
+                assert!(Instant::now() < deadline, "some who waited were dropped");
+                sizes.push(frames.recv().await.unwrap().calls.len());
+            }
+            assert_eq!(sizes.into_iter().max(), Some(in_a_frame));
+        }
+    }
+}

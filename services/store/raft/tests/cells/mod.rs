@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use store_log::memory::{Crash, MemoryFiles};
 use store_mvcc::{Command, Expect, Key, Op, Value};
 use store_raft::{Group, Host, HostConfig, KeyFile, Standing, Transport, TransportError, Vault};
+use tokio::time::Instant;
 
 /// What lies between the cells.
 #[derive(Default)]
@@ -33,6 +34,8 @@ pub struct Net {
     sent: AtomicU64,
     /// Bytes of the longest message.
     pub longest: AtomicU64,
+    /// When a cell first asked for pre-votes in a group.
+    pub stood: Mutex<HashMap<(CellId, TenantId), Instant>>,
 }
 
 impl std::fmt::Debug for Net {
@@ -101,6 +104,10 @@ impl Transport for End {
             let broken = |reason: &str| TransportError::Broken { cell: to, reason: reason.into() };
             let number = net.sent.fetch_add(1, Ordering::Relaxed);
             net.longest.fetch_max(message.len() as u64, Ordering::Relaxed);
+            // Format, from a founder, to a founder, pre-vote.
+            if matches!(message[..], [3, 0..0x80, 0..0x80, 3, ..]) {
+                net.stood.lock().entry((me, tenant)).or_insert_with(Instant::now);
+            }
             let happens = |every: &AtomicU64| {
                 let every = every.load(Ordering::Relaxed);
                 every > 0 && number.is_multiple_of(every)

@@ -100,6 +100,44 @@ async fn a_checkpoint_writes_what_changed_and_holds_what_lives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn checkpoints_fall_due_by_themselves_and_the_log_is_trimmed() {
+    let (disk, host, group) = with_values(1).await;
+    for round in 0..2 {
+        // More than the 4 MiB after which one is due.
+        write(&group, (0..600).map(|number| put(number % 16))).await.expect("written");
+        let started = Instant::now();
+        while host.log_stats().live_bytes > 2 << 20 {
+            assert!(started.elapsed() < Duration::from_secs(60), "round {round}: {:?}", host.log_stats());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    assert_eq!(content(&after_power_loss(&disk).await.expect("whole")), content(&group));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_finish_while_any_step_of_a_checkpoint_is_blocked() {
+    let (disk, host, group) = with_values(140).await;
+    write(&group, (0..100).map(put)).await.expect("written");
+    let (gate, mut holds) = tokio::sync::mpsc::unbounded_channel();
+    disk.meter.lock().gate = Some(gate);
+    let checkpoint = async {
+        host.checkpoint(tenant()).await.expect("a checkpoint");
+        disk.meter.lock().gate = None;
+    };
+    let writes = async {
+        let mut steps = 0;
+        while let Some(_hold) = holds.recv().await {
+            let written = tokio::time::timeout(Duration::from_secs(60), write(&group, [put(steps)])).await;
+            assert!(matches!(written, Ok(Ok(()))), "step {steps}: {written:?}");
+            steps += 1;
+        }
+        assert!(steps > 5, "only {steps} steps were blocked");
+    };
+    tokio::join!(checkpoint, writes);
+    assert_eq!(content(&after_power_loss(&disk).await.expect("whole")), content(&group));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn power_may_be_lost_at_any_step_of_a_checkpoint_or_a_rotation() {
     let (before, _host, group) = with_values(140).await;
     write(&group, (0..20).map(put)).await.expect("written");

@@ -1,12 +1,13 @@
-//! A disk that has an end, counts what is written, and can fail at a chosen step.
+//! A disk that has an end, counts what is written, and can fail or stall at a chosen step.
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use parking_lot::Mutex;
 use store_log::memory::{Crash, MemoryFiles};
 use store_log::{File, Files};
+use tokio::sync::mpsc::UnboundedSender;
 
 /// Both folders of a host, sharing their room.
 #[derive(Clone, Default)]
@@ -22,6 +23,8 @@ pub struct Meter {
     pub checkpoint_bytes_written: u64,
     /// Changes in the checkpoints' folder that still succeed.
     pub steps_left: Option<u64>,
+    /// Each of those changes sends a hold here, and waits until that is dropped.
+    pub gate: Option<UnboundedSender<mpsc::Sender<()>>>,
 }
 
 impl Disk {
@@ -64,6 +67,11 @@ struct Folder {
 
 impl Folder {
     fn step<T>(&self, grows: u64, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let gate = self.disk.meter.lock().gate.clone();
+        let (hold, held) = mpsc::channel();
+        if self.metered && gate.is_some_and(|gate| gate.send(hold).is_ok()) {
+            held.recv().expect_err("a hold is only dropped");
+        }
         let mut meter = self.disk.meter.lock();
         let needed = bytes_in(&self.disk.log) + bytes_in(&self.disk.checkpoints) + grows;
         if meter.capacity_bytes.is_some_and(|capacity| needed > capacity) {

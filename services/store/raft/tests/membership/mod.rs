@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use base_ids::{CellId, TenantId};
 use futures::future::join_all;
 use store_log::memory::{Crash, MemoryFiles};
-use store_raft::{HostError, MembershipError, Roster};
+use store_raft::{Group, HostError, MembershipError, Roster};
 
 use crate::cells::{Cells, create};
 use crate::{contents, key, plain, reaches};
@@ -240,24 +240,54 @@ async fn a_forced_new_group_shuts_the_old_members_out() {
 async fn more_groups_than_a_batch_lose_their_leader_at_once_and_spread_over_the_rest() {
     const GROUPS: usize = 80;
     let mut cells = Cells::start(plain).await;
-    let mut groups = Vec::new();
-    for _ in 0..GROUPS {
-        let (tenant, hosts) = (TenantId::generate(), [0, 1, 2].map(|place| cells.host(place)));
-        let joined = tokio::try_join!(hosts[1].join(tenant, &cells.ids), hosts[2].join(tenant, &cells.ids));
-        groups.push(joined.expect("join").0);
-        hosts[0].found(tenant, &cells.ids, create("first")).await.expect("found");
-    }
-    let all_answer = async || {
-        join_all(groups.iter().map(|group| eventually("a leader", async || group.read_index().await))).await
-    };
-    all_answer().await;
+    let groups = led_by_the_first(&cells, GROUPS).await;
     let killed = Instant::now();
     cells.kill(0, Crash::Lost).await;
-    all_answer().await;
+    all_answer(&groups).await;
     let led =
         groups.iter().filter(|group| group.leader().is_some_and(|(cell, _)| cell == cells.ids[1])).count();
     let elections: u64 = groups.iter().filter_map(|group| group.leader()).map(|(_, term)| term.0 - 1).sum();
     println!("{elections} elections in {:?}; one cell leads {led}", killed.elapsed());
     assert!((GROUPS / 10..GROUPS * 9 / 10).contains(&led), "one of two cells leads {led}");
     cells.close().await;
+}
+
+/// No vote is answered here, so that each election keeps its place in the batch until it times out.
+#[tokio::test]
+async fn elections_run_a_batch_at_a_time() {
+    const BATCH: usize = 32;
+    let cells = Cells::start(plain).await;
+    let groups = led_by_the_first(&cells, BATCH + 8).await;
+    tokio::time::pause();
+    let lost = tokio::time::Instant::now();
+    cells.net.stood.lock().clear();
+    cells.net.pause(cells.ids[1]);
+    cells.net.cut_off(cells.ids[0], &cells.ids);
+    // One after the other they would take twice as long.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let stood = cells.net.stood.lock().clone().into_iter().filter(|((cell, _), _)| *cell == cells.ids[1]);
+    let mut after: Vec<Duration> = stood.map(|(_, at)| at - lost).collect();
+    after.sort();
+    assert!(after.len() >= groups.len(), "not all have stood: {after:?}");
+    assert!(after[BATCH] > Duration::from_millis(400), "more than a batch at once: {after:?}");
+    tokio::time::resume();
+    cells.net.heal();
+    cells.close().await;
+}
+
+/// New groups that the first cell leads, as the second has them.
+async fn led_by_the_first(cells: &Cells, count: usize) -> Vec<Group> {
+    let mut groups = Vec::new();
+    for _ in 0..count {
+        let (tenant, hosts) = (TenantId::generate(), [0, 1, 2].map(|place| cells.host(place)));
+        let joined = tokio::try_join!(hosts[1].join(tenant, &cells.ids), hosts[2].join(tenant, &cells.ids));
+        groups.push(joined.expect("join").0);
+        hosts[0].found(tenant, &cells.ids, create("first")).await.expect("found");
+    }
+    all_answer(&groups).await;
+    groups
+}
+
+async fn all_answer(groups: &[Group]) {
+    join_all(groups.iter().map(|group| eventually("a leader", async || group.read_index().await))).await;
 }

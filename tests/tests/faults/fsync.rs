@@ -1,0 +1,24 @@
+//! The kernel tells a leader under load that its log could not be synced.
+//!
+//! Not here: the loss of the pages that were not synced, which only a simulated disk does (`dev/simulator`).
+
+use anyhow::{Context, Result};
+
+use crate::cells::{others, with_cells};
+use crate::clients::Load;
+use crate::eventually;
+
+#[test]
+fn a_failed_fsync_ends_the_cell_and_loses_nothing() -> Result<()> {
+    with_cells("fsync::a_failed_fsync_ends_the_cell_and_loses_nothing", async |cells| {
+        let mut load = Load::start(cells, 0).await?;
+        let leader = cells.leader().await?;
+        let mut strace = cells.fail_syncs(leader)?;
+        cells.says(leader, 0, &["the cell's disk failed", ".segment failed at offset"]).await?;
+        eventually("it ends", async || cells.has_failed(leader)?.then_some(()).context("it runs")).await?;
+        strace.wait()?;
+        load.progress(&others(leader)).await?;
+        cells.start(leader)?;
+        load.check(cells).await.map(drop)
+    })
+}
