@@ -69,6 +69,8 @@ const STOPPING_AT_ONCE: usize = 128;
 
 /// How often entries whose time is up (Events, after an hour) are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// Many, since one without a quorum waits for its write to time out.
+const SWEEPING_AT_ONCE: usize = 128;
 /// How often history is packed.
 const PACK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -413,17 +415,18 @@ fn has_less_free(directory: &std::path::Path, bytes: u64) -> bool {
     rustix::fs::statvfs(directory).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < bytes)
 }
 
-/// Deletes what has expired, cluster by cluster. One timer for the cell: idle clusters have none.
+/// Deletes what has expired. One timer for the cell: idle clusters have none.
 async fn sweep(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let clusters: Vec<_> = shared.clusters.read().values().cloned().collect();
-        for hosted in clusters {
-            let now_ms = shared.clock.now().as_millisecond();
+        let now_ms = shared.clock.now().as_millisecond();
+        let sweep = |hosted: Arc<Hosted>| async move {
             if let Err(error) = hosted.group().delete_expired(now_ms).await {
                 tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "expired entries stay for now");
             }
-        }
+        };
+        stream::iter(clusters).for_each_concurrent(SWEEPING_AT_ONCE, sweep).await;
     }
 }
 

@@ -12,9 +12,9 @@ use crate::WriteError;
 use crate::member::Member;
 use crate::membership::{Members, MembershipError};
 
-/// Entries that one round of [`Group::delete_expired`] deletes at most, so that a burst of expiring
-/// Events does not become one huge log entry. The next round takes the rest.
-const EXPIRED_PER_ROUND: usize = 500;
+/// Entries that one command of [`Group::delete_expired`] deletes at most, so that a burst of expiring
+/// Events does not become one huge log entry.
+const EXPIRED_PER_COMMAND: usize = 500;
 
 /// A handle on one tenant's key space. Cheap to clone; all clones are the same group.
 #[derive(Clone)]
@@ -143,7 +143,7 @@ impl Group {
         }
     }
 
-    /// Deletes entries whose time was up at `now_ms`, some at a time; says how many went. Also lets go of
+    /// Deletes all entries whose time was up at `now_ms`, and says how many went. Also lets go of
     /// history that is too old by then.
     ///
     /// The cell calls it now and then for groups that it leads. An entry that somebody renewed in the
@@ -151,20 +151,23 @@ impl Group {
     pub async fn delete_expired(&self, now_ms: i64) -> Result<usize, WriteError> {
         self.space().forget_history(now_ms);
         let Some(term) = *self.leadership().borrow() else { return Ok(0) };
-        let expired = self.space().expired(now_ms, EXPIRED_PER_ROUND);
-        if expired.is_empty() {
-            return Ok(0);
-        }
-        let ops = expired
-            .iter()
-            .map(|entry| Op::Delete { key: entry.key.clone(), expect: Expect::At(entry.modified) })
-            .collect();
-        let command = Command { ops, fence: Some(term), at_ms: now_ms, ..Command::default() };
-        match self.write(command).await {
-            Ok(applied) => Ok(applied.len()),
-            // Changed under our eyes: the next round looks again.
-            Err(WriteError::Rejected(_)) => Ok(0),
-            Err(other) => Err(other),
+        let mut deleted = 0;
+        loop {
+            let expired = self.space().expired(now_ms, EXPIRED_PER_COMMAND);
+            if expired.is_empty() {
+                return Ok(deleted);
+            }
+            let ops = expired
+                .into_iter()
+                .map(|entry| Op::Delete { key: entry.key.clone(), expect: Expect::At(entry.modified) })
+                .collect();
+            let command = Command { ops, fence: Some(term), at_ms: now_ms, ..Command::default() };
+            match self.write(command).await {
+                Ok(applied) => deleted += applied.len(),
+                // Changed under our eyes: the next round looks again.
+                Err(WriteError::Rejected(_)) => return Ok(deleted),
+                Err(other) => return Err(other),
+            }
         }
     }
 

@@ -297,6 +297,20 @@ fn expired_entries_are_deleted_when_told_the_time() {
             assert_eq!(group.delete_expired(now_ms).await.expect("a sweep"), gone, "at {now_ms}");
             assert_eq!(group.space().usage().keys, left, "at {now_ms}");
         }
+        let burst = (0..1_200).map(|number| Op::Put {
+            key: key(&number.to_string()),
+            value: Value::default(),
+            expect: Expect::Any,
+            expires_at_ms: Some(100),
+            shared: false,
+        });
+        let group = world.next_leading().await;
+        group.write(command(burst.collect())).await.expect("a write");
+        assert_eq!(
+            group.delete_expired(100).await.expect("a sweep"),
+            1_200,
+            "or Events outrun their deletion"
+        );
     });
 }
 
