@@ -172,6 +172,8 @@ impl Density {
             let what = format!("{what}, the {process}'s memory: before, after once, after twice");
             rows.push(Row::new(what, figures.join(", "), "back within 10 %"));
         }
+        let peak = on.status("cell", "VmHWM:")?;
+        rows.push(Row::new(format!("{what}, the cell's memory at its peak"), mebibytes(peak), ""));
         Ok(rows)
     }
 }
@@ -248,7 +250,11 @@ impl Bench {
     }
 
     fn memory(&self, process: &str) -> Result<u64> {
-        subject::status(*self.fleet.children(process)?.first().context("it does not run")?, "RssAnon:")
+        self.status(process, "RssAnon:")
+    }
+
+    fn status(&self, process: &str, field: &str) -> Result<u64> {
+        subject::status(*self.fleet.children(process)?.first().context("it does not run")?, field)
     }
 
     async fn cpu_ms_per_second(&self, over: Duration) -> Result<f64> {

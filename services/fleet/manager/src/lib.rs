@@ -102,7 +102,9 @@ pub(crate) struct State {
     pub(crate) nudge: tokio::sync::Notify,
     /// Wakes event streams.
     pub(crate) changes: lifecycle::changes::Changes,
-    pub(crate) turns: lifecycle::driver::Turns,
+    /// One driver per cluster at a time in this manager. Another manager's is harmless, only wasted.
+    pub(crate) turns: lifecycle::turns::Turns<base_ids::TenantId>,
+    pub(crate) deletions: lifecycle::turns::Turns<base_ids::OrgId>,
     pub(crate) memberships: membership::Memberships,
     pub(crate) providers: lifecycle::reports::Providers,
     pub(crate) receipts: lifecycle::receipts::Receipts,
@@ -145,7 +147,8 @@ impl Manager {
             throttle: auth::throttle::Throttle::default(),
             nudge: tokio::sync::Notify::new(),
             changes: lifecycle::changes::Changes::default(),
-            turns: lifecycle::driver::Turns::default(),
+            turns: lifecycle::turns::Turns::new(1),
+            deletions: lifecycle::turns::Turns::new(lifecycle::driver::DELETIONS_AT_ONCE),
             memberships: membership::Memberships::default(),
             providers: lifecycle::reports::Providers::default(),
             receipts,

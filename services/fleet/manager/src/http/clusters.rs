@@ -22,8 +22,8 @@ use super::{Answer, Shared};
 use crate::State;
 use crate::db::{DbError, Deletion, OperationRow, Origin};
 use crate::lifecycle::driver;
-use crate::observe;
 use crate::problem::{Failure, Faults};
+use crate::{observe, routing};
 
 /// How long a request waits for its cluster to serve. It goes on being made after that.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -232,7 +232,12 @@ pub(super) async fn delete_cluster(
     match state.db.delete_cluster(cluster.id, &new, state.now()).await? {
         Deletion::Begun => {
             state.changes.touch();
-            drop(drive_soon(state, cluster.id));
+            let (state, id) = (state.clone(), cluster.id);
+            tokio::spawn(async move {
+                // Clients are turned away without waiting for a turn. A failure is met again by the driver.
+                let _ = routing::publish_one(&state, id).await;
+                state.deletions.take(organization, async { drive_soon(&state, id).await }).await
+            });
             Ok(new.operation)
         }
         Deletion::Running(operation) => Ok(*operation),

@@ -7,7 +7,6 @@
 //! Every step may be taken twice. The order of a deletion is what makes it so: what was drained is written
 //! down before the store that knew it goes, and the receipt in the transaction that forgets the cluster.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +37,10 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 const ROUND_SIZE: i64 = 1000;
 const CONCURRENCY: usize = 8;
 
+/// Deletions of one organisation that are begun at once. Each wakes its cluster, and nobody waits for the answer before
+/// asking for the next: a thousand together took a cell's processors until writes timed out.
+pub(crate) const DELETIONS_AT_ONCE: usize = 16;
+
 #[derive(Debug, thiserror::Error)]
 pub enum DriveError {
     #[error("database")]
@@ -53,21 +56,6 @@ pub enum DriveError {
     Archive { why: String, transient: bool },
     #[error("receipt")]
     Receipt(#[from] receipts::ReceiptError),
-}
-
-/// One driver per cluster at a time in this manager. Another manager's is harmless, only wasted.
-#[derive(Debug, Default)]
-pub(crate) struct Turns(parking_lot::Mutex<HashMap<TenantId, Arc<tokio::sync::Mutex<()>>>>);
-
-impl Turns {
-    fn of(&self, id: TenantId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = self.0.lock();
-        // Those that nobody holds or waits for are made again when needed.
-        if turns.len() > 1024 {
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        }
-        turns.entry(id).or_default().clone()
-    }
 }
 
 pub(crate) async fn run(state: Arc<State>) {
@@ -105,8 +93,10 @@ async fn round(state: &Arc<State>) -> Result<bool, DbError> {
 
 /// Takes steps until there is none to take or one has to be waited for. May be repeated at will.
 pub(crate) async fn drive(state: &State, id: TenantId) -> Result<(), DriveError> {
-    let turn = state.turns.of(id);
-    let _turn = turn.lock().await;
+    state.turns.take(id, steps(state, id)).await
+}
+
+async fn steps(state: &State, id: TenantId) -> Result<(), DriveError> {
     loop {
         let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
         let done = match plan::next(&row) {

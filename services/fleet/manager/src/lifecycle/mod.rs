@@ -14,3 +14,4 @@ pub(crate) mod driver;
 pub(crate) mod plan;
 pub(crate) mod receipts;
 pub(crate) mod reports;
+pub(crate) mod turns;
