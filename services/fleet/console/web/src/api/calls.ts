@@ -133,7 +133,10 @@ export const deleteJoinToken = (o: string, c: string, id: string) =>
 export const receipts = (o: string) => all<Receipt>(`${org(o)}/receipts`);
 
 /** Idempotency keys of what has not succeeded yet, by cluster and by what was asked. */
-const unsettled = new Map<string, Map<string, string>>();
+const unsettled = new Map<string, Map<string, Try>>();
+type Try = { key: string; at: number };
+/** Later, the same words are a new wish: the first may have come true unseen, and been overtaken since. */
+const RETRIED_WITHIN_MS = 10 * 60_000;
 
 /**
  * A restore may go on after its request has failed, so asking again sends the same key. Even after a refusal: that may
@@ -141,9 +144,10 @@ const unsettled = new Map<string, Map<string, string>>();
  */
 async function goBack(at: string, how: "restore" | "undelete", body: unknown): Promise<Restored> {
   const asked = JSON.stringify([how, body]);
-  const keys = unsettled.get(at) ?? new Map<string, string>();
-  const idempotencyKey = keys.get(asked) ?? crypto.randomUUID();
-  unsettled.set(at, keys.set(asked, idempotencyKey));
+  const keys = unsettled.get(at) ?? new Map<string, Try>();
+  const last = keys.get(asked);
+  const idempotencyKey = last && Date.now() - last.at < RETRIED_WITHIN_MS ? last.key : crypto.randomUUID();
+  unsettled.set(at, keys.set(asked, { key: idempotencyKey, at: Date.now() }));
   const restored = await request<Restored>(`${at}/${how}`, { method: "POST", body, idempotencyKey });
   // The cluster has moved on, so an earlier request's answer would be stale too.
   unsettled.delete(at);
