@@ -48,7 +48,13 @@ impl Backlog {
     pub fn collect(&self, space: &Space) -> Option<u64> {
         let mut state = self.state.lock();
         if space.revision() != state.changes.through {
-            let new = space.changes(state.changes.through, self.archived);
+            let new = match space.changes(state.changes.through, self.archived) {
+                Some(new) => new,
+                // A new leader's history may be packed. That is work for a flush, which should come at once.
+                None if state.flushed.is_none() => return Some(MAX_BYTES),
+                // The last moment's writes, packed at once because their time was long past.
+                None => space.export(state.changes.through, self.archived).0,
+            };
             state.extend(new);
         }
         if state.bytes > MAX_BYTES {

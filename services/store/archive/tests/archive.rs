@@ -195,6 +195,24 @@ fn an_idle_tenant_has_nothing_to_flush() {
 }
 
 #[test]
+fn packed_history_is_archived_and_a_new_leader_leaves_it_to_the_flush() {
+    for is_new_leader in [false, true] {
+        let mut world = World::filled();
+        world.put("a", "in between");
+        let (revision, then) = (world.space.revision(), world.now());
+        world.put("a", "last");
+        assert_eq!(world.space.pack_history(i64::MAX), 5);
+        if is_new_leader {
+            world.backlog.release();
+        }
+        assert_eq!(world.backlog.collect(&world.space).unwrap() > 100 << 20, is_new_leader);
+        world.flush().unwrap();
+        assert_eq!(world.read(Point::Revision(revision)), then);
+        assert_eq!(world.backlog.collect(&world.space), None);
+    }
+}
+
+#[test]
 fn history_that_left_the_rings_uncollected_is_a_gap_and_never_a_wrong_state() {
     for (collected, windows) in [(true, vec![(1, 5)]), (false, vec![(1, 1), (5, 5)])] {
         let mut world = World::new(FOREVER);

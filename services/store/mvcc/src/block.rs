@@ -25,14 +25,22 @@ const WORTHWHILE_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct Block {
     collection: Arc<str>,
-    packed: Deflated,
+    /// `None` where that frees nothing, as with large values of random bytes: the events stay as they were.
+    packed: Option<Deflated>,
     /// While anybody reads them: a thousand watches that resume together must not hold a copy each.
-    unpacked: Mutex<Vec<Arc<Event>>>,
+    unpacked: Mutex<Unpacked>,
     pub(crate) count: usize,
     /// The events' [`cost`].
     pub(crate) cost: usize,
     pub(crate) last: Revision,
     pub(crate) newest_ms: i64,
+}
+
+#[derive(Debug, Default)]
+struct Unpacked {
+    events: Vec<Arc<Event>>,
+    /// Their [`references`] without any reader's.
+    own: usize,
 }
 
 impl Space {
@@ -68,14 +76,23 @@ impl Space {
 /// Not a history of creations: those entries live on, and would be there twice.
 fn worth_packing(ring: &Ring, now_ms: i64) -> Option<Vec<Arc<Event>>> {
     let passed = || ring.loose().take_while(|event| event.at_ms <= now_ms.saturating_sub(PASSED_AFTER_MS));
-    let (freed, all) = passed().fold((0, 0), |(freed, all), event| {
-        let ended = match event.kind {
-            EventKind::Put => event.previous.as_ref(),
-            EventKind::Delete => Some(&event.entry),
-        };
-        (freed + ended.map_or(0, |entry| EVENT_OVERHEAD + entry.value.len()), all + cost(event))
-    });
-    (freed >= WORTHWHILE_BYTES.max(all / 4)).then(|| passed().cloned().collect())
+    let least = WORTHWHILE_BYTES.max(passed().map(|event| cost(event)).sum::<usize>() / 4);
+    (passed().map(freed).sum::<usize>() >= least).then(|| passed().cloned().collect())
+}
+
+/// Bytes that only the history keeps, at least.
+fn freed(event: &Arc<Event>) -> usize {
+    let ended = match event.kind {
+        EventKind::Put => event.previous.as_ref(),
+        EventKind::Delete => Some(&event.entry),
+    };
+    ended.map_or(0, |entry| EVENT_OVERHEAD + entry.value.len())
+}
+
+/// Watches hold events, and lists of the past their entries.
+fn references(events: &[Arc<Event>]) -> usize {
+    let entries = events.iter().flat_map(|event| event.previous.iter().chain([&event.entry]));
+    events.iter().map(Arc::strong_count).chain(entries.map(Arc::strong_count)).sum()
 }
 
 impl Block {
@@ -90,10 +107,13 @@ impl Block {
             bytes += cost(event);
         }
         let events = &events[..count];
+        let packed = Deflated::of(&encode_events(events))
+            .filter(|packed| packed.len() < events.iter().map(freed).sum());
+        let kept = if packed.is_some() { Vec::new() } else { events.to_vec() };
         Some(Block {
             collection: first.entry.key.collection.clone(),
-            packed: Deflated::of(&encode_events(events))?,
-            unpacked: Mutex::default(),
+            packed,
+            unpacked: Mutex::new(Unpacked { events: kept, own: 0 }),
             count,
             cost: bytes,
             last: events.last()?.revision,
@@ -101,18 +121,31 @@ impl Block {
         })
     }
 
-    pub(crate) fn events(&self) -> Vec<Arc<Event>> {
+    /// The same copy for all who ask while one of them holds any of it.
+    pub(crate) fn shared_events(&self) -> Vec<Arc<Event>> {
         let mut unpacked = self.unpacked.lock();
-        if unpacked.is_empty() {
-            *unpacked = decode_events(&self.packed.plain(), &self.collection).expect(OURS);
+        if unpacked.events.is_empty() {
+            let events = self.unpack();
+            *unpacked = Unpacked { own: references(&events), events };
         }
-        unpacked.clone()
+        unpacked.events.clone()
+    }
+
+    /// Leaves no copy behind.
+    pub(crate) fn events(&self) -> Vec<Arc<Event>> {
+        let at_hand = self.unpacked.lock().events.clone();
+        if at_hand.is_empty() { self.unpack() } else { at_hand }
+    }
+
+    fn unpack(&self) -> Vec<Arc<Event>> {
+        let packed = self.packed.as_ref().expect("events that were not packed are kept");
+        decode_events(&packed.plain(), &self.collection).expect(OURS)
     }
 
     fn forget_unread(&self) {
         let mut unpacked = self.unpacked.lock();
-        if unpacked.iter().all(|event| Arc::strong_count(event) == 1) {
-            *unpacked = Vec::new();
+        if self.packed.is_some() && references(&unpacked.events) == unpacked.own {
+            *unpacked = Unpacked::default();
         }
     }
 }

@@ -21,11 +21,13 @@ pub struct Changes {
 
 impl Space {
     /// What happened after `after` in the collections that are `wanted`, as far as the history reaches.
-    pub fn changes(&self, after: Revision, wanted: fn(&str) -> bool) -> Changes {
-        self.read(|state| changes(state, after, wanted)).unpack()
+    /// It costs pointers only: `None` where some of that would have to be unpacked.
+    pub fn changes(&self, after: Revision, wanted: fn(&str) -> bool) -> Option<Changes> {
+        let taken = self.read(|state| changes(state, after, wanted));
+        (!taken.stretches.iter().any(Stretch::has_blocks)).then(|| taken.unpack())
     }
 
-    /// [`Space::changes`], and the same collections as those changes left them.
+    /// [`Space::changes`] however long they take, and the same collections as those changes left them.
     pub fn export(&self, after: Revision, wanted: fn(&str) -> bool) -> (Changes, Vec<Snapshot>) {
         let (changes, snapshots) = self.read(|state| {
             let collections = state.collections.iter().filter(|(name, _)| wanted(name));

@@ -50,6 +50,10 @@ impl Deflated {
         Some(Deflated(packed.finish().ok()?.into()))
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn plain(&self) -> Vec<u8> {
         let mut plain = Vec::new();
         DeflateDecoder::new(&*self.0).read_to_end(&mut plain).expect(OURS);

@@ -40,9 +40,22 @@ impl Stretch {
         self.events.last().map(|event| event.revision).or(self.blocks.last().map(|block| block.last))
     }
 
-    /// Oldest first.
+    pub(crate) fn has_blocks(&self) -> bool {
+        !self.blocks.is_empty()
+    }
+
+    /// Oldest first, for a checkpoint or the archive, which read all of it once.
     pub(crate) fn events(&self) -> Vec<Arc<Event>> {
-        let older = self.blocks.iter().flat_map(|block| block.events());
+        self.read(Block::events)
+    }
+
+    /// The same for clients, who may be many and slow.
+    pub(crate) fn shared_events(&self) -> Vec<Arc<Event>> {
+        self.read(Block::shared_events)
+    }
+
+    fn read(&self, events_of: fn(&Block) -> Vec<Arc<Event>>) -> Vec<Arc<Event>> {
+        let older = self.blocks.iter().flat_map(|block| events_of(block));
         older.filter(|event| event.revision > self.after).chain(self.events.iter().cloned()).collect()
     }
 }

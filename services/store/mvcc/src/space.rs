@@ -208,7 +208,7 @@ impl Space {
             .ok_or(ReadError::Compacted { asked: at, oldest: found.ring.complete_after })?;
         // Undone outside the lock: writes do not wait for a reader of the past.
         drop(state);
-        for event in undo.events().iter().rev() {
+        for event in undo.shared_events().iter().rev() {
             let name = &event.entry.key.name;
             let before = match event.kind {
                 EventKind::Put => event.previous.clone(),

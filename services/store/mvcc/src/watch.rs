@@ -78,7 +78,7 @@ impl Watch {
         })?;
         self.cursor = revision.max(self.cursor);
         self.changed = changed;
-        Ok(Batch { events: stretch.events(), revision })
+        Ok(Batch { events: stretch.shared_events(), revision })
     }
 
     /// The revision up to which events were handed out.

@@ -1,5 +1,6 @@
 //! Packed history beside a twin that is never packed.
 
+use std::hash::{BuildHasher, RandomState};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -52,10 +53,11 @@ fn no_reader_can_tell_packed_history() {
     for after in (0..2_000).step_by(93).chain(1_499..=1_501).chain([1_999, 2_000]).map(Revision) {
         let read = |space: &Arc<Space>| {
             let mut watch = space.watch("things", after).unwrap();
-            let past = (space.snapshot_at("things", after), space.changes(after, |_| true));
+            let past = (space.snapshot_at("things", after), space.export(after, |_| true));
             (drain(&mut watch), watch.cursor(), format!("{past:?}"))
         };
         assert!(read(&space) == read(&twin), "after {after}");
+        assert_eq!(space.changes(after, |_| true).is_some(), after.0 >= 1_500);
     }
     assert_eq!(space.pack_history(LATER_MS), 499, "all but the newest");
     let (mut image, mut twins) = (space.image(), twin.image());
@@ -72,13 +74,44 @@ fn old_versions_are_freed_and_their_readers_share_one_copy() {
     space.pack_history(LATER_MS);
     assert!(original.upgrade().is_none());
 
+    let exported = Arc::downgrade(&space.export(Revision(0), |_| true).0.events[0]);
+    assert!(exported.upgrade().is_none());
+
     let held = first();
     space.pack_history(LATER_MS);
     assert!(Arc::ptr_eq(&held, &first()));
     let copy = Arc::downgrade(&held.entry);
+    let list = space.snapshot_at("things", Revision(1)).unwrap();
     drop(held);
     space.pack_history(LATER_MS);
+    assert!(Arc::ptr_eq(&list.entries["1"], &first().entry));
+    drop(list);
+    space.pack_history(LATER_MS);
     assert!(copy.upgrade().is_none());
+}
+
+#[test]
+fn versions_that_do_not_shrink_are_not_held_twice() {
+    let (space, noise) = (Space::new(Limits::default()), RandomState::new());
+    let put = |version: u64| {
+        let body = (0..20_000).flat_map(|word| noise.hash_one((version, word)).to_le_bytes()).collect();
+        let (key, value) = (Key::new("things", "large"), Value { body, ..Value::default() });
+        let op = Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false };
+        space
+            .apply(Term(1), &Command { ops: vec![op], ..Command::default() })
+            .unwrap()
+            .remove(0)
+            .entry
+            .unwrap()
+    };
+    let versions = [1, 2, 3, 4].map(put);
+    assert_eq!([(); 2].map(|()| space.pack_history(LATER_MS)), [3, 0], "tried once");
+    for version in versions {
+        assert!(Arc::ptr_eq(
+            &version,
+            &space.snapshot_at("things", version.modified).unwrap().entries["large"]
+        ));
+    }
 }
 
 #[test]
@@ -118,7 +151,7 @@ fn packing_beside_a_writer_leaves_no_gap() {
         let writer = threads.spawn(|| write(&space, 1_001..=30_000, 7));
         while !writer.is_finished() {
             space.pack_history(i64::MAX);
-            let changes = space.changes(Revision(0), |_| true);
+            let (changes, _) = space.export(Revision(0), |_| true);
             let revisions = changes.events.iter().map(|event| event.revision.0);
             assert!(revisions.eq(changes.after.0 + 1..=changes.through.0));
         }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base_ids::CellId;
 use parking_lot::Mutex;
@@ -15,6 +16,10 @@ use crate::membership::{Members, MembershipError};
 /// Entries that one command of [`Group::delete_expired`] deletes at most, so that a burst of expiring
 /// Events does not become one huge log entry.
 const EXPIRED_PER_COMMAND: usize = 500;
+/// What is deleted passes through the history, which watches and the archive have to keep up with: about so many bytes
+/// in a command, and a pause before the next.
+const EXPIRED_BYTES: u64 = 1 << 20;
+const EXPIRED_PAUSE: Duration = Duration::from_millis(100);
 
 /// A handle on one tenant's key space. Cheap to clone; all clones are the same group.
 #[derive(Clone)]
@@ -157,8 +162,14 @@ impl Group {
             if expired.is_empty() {
                 return Ok(deleted);
             }
+            let mut bytes = 0;
             let ops = expired
                 .into_iter()
+                .take_while(|entry| {
+                    let has_room = bytes < EXPIRED_BYTES;
+                    bytes += entry.cost();
+                    has_room
+                })
                 .map(|entry| Op::Delete { key: entry.key.clone(), expect: Expect::At(entry.modified) })
                 .collect();
             let command = Command { ops, fence: Some(term), at_ms: now_ms, ..Command::default() };
@@ -168,6 +179,7 @@ impl Group {
                 Err(WriteError::Rejected(_)) => return Ok(deleted),
                 Err(other) => return Err(other),
             }
+            tokio::time::sleep(EXPIRED_PAUSE).await;
         }
     }
 
