@@ -215,7 +215,10 @@ fn killed(
         }
     }
     // Where the manager was killed the apply may have waited for it, and come to its end, or not.
-    apply.wait()?;
+    while apply.try_wait()?.is_none() {
+        ensure!(Instant::now() < deadline, "the first apply does not end");
+        std::thread::sleep(Duration::from_millis(50));
+    }
     terraform.apply()?;
 
     let (clusters, pools) = runtime.block_on(look(fleet))?;

@@ -278,12 +278,16 @@ impl Fleet {
     /// The ends of all logs, for the message of a test that fails.
     pub fn logs(&self) -> String {
         let mut text = String::new();
-        let Ok(files) = std::fs::read_dir(self.data().join("logs")) else { return text };
-        for file in files.flatten() {
-            let log = std::fs::read_to_string(file.path()).unwrap_or_default();
+        let within = |folder| {
+            std::fs::read_dir(self.data().join(folder)).into_iter().flatten().flatten().map(|one| one.path())
+        };
+        let of_machines = within("cloud-local/machines").map(|machine| machine.join("node.log"));
+        for file in within("logs").chain(of_machines) {
+            let log = std::fs::read_to_string(&file).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(30)..];
-            text += &format!("--- {}\n{}\n", file.file_name().to_string_lossy(), tail.join("\n"));
+            let name = file.strip_prefix(self.data()).unwrap_or(&file);
+            text += &format!("--- {}\n{}\n", name.display(), tail.join("\n"));
         }
         text
     }

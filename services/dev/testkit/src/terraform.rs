@@ -17,6 +17,9 @@ use crate::Ran;
 /// Where configurations say the provider is from. Nobody has that host: it can only come from a mirror.
 pub const PROVIDER_SOURCE: &str = "roadstead.local/roadstead/roadstead";
 
+/// After this a run is interrupted, and says what it waits for. Its own patience is longer than a test's.
+const PATIENCE: &str = "200s";
+
 /// The folder of one configuration, and everything around it that would else be the person's own.
 #[derive(Debug)]
 pub struct Terraform {
@@ -102,8 +105,11 @@ impl Terraform {
 
     /// Runs it, whatever comes of it.
     pub fn run(&self, words: &[&str]) -> Result<Ran> {
+        let mut limited = Command::new("timeout");
+        limited.args(["--verbose", "--foreground", "--signal=INT", "--kill-after=10s", PATIENCE]);
+        limited.arg(&self.binary);
         let output = self
-            .command(words)
+            .given(limited, words)
             .output()
             .with_context(|| format!("cannot start {}", self.binary.display()))?;
         Ok(Ran {
