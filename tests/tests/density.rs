@@ -11,7 +11,7 @@ use dev_testkit::{Fleet, Options};
 use fleet_model::CreateCluster;
 
 const CLUSTERS: u64 = 40;
-/// A group's Raft closes two seconds after its last write; what its rings held goes back within another.
+/// For the controllers' first round, and for the allocator to give back what that took.
 const SETTLE: Duration = Duration::from_secs(8);
 /// Twice the aim.
 const MOST_KIB: u64 = 2048;

@@ -88,7 +88,7 @@ impl Nemesis {
             machine
                 .cell()
                 .and_then(|cell| cell.group(cluster))
-                .is_some_and(|group| group.leadership().borrow().is_some())
+                .is_some_and(|group| group.leads_in().is_some())
         };
         let any = random::pick(&world.clusters[cluster].placement.borrow().staying);
         let cell = machines.iter().position(leads).filter(|_| random::one_in(2)).unwrap_or(any);

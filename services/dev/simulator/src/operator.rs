@@ -54,7 +54,7 @@ async fn reconcile(cell: &Rc<Cell>, cluster: usize) -> Result<()> {
     }
     // As the manager does, it reads the group's version only while its plan is the current one.
     let is_current = || cell.is_alive() && placement.borrow().generation == wanted.generation;
-    if wanted.changing && group.leadership().borrow().is_some() && is_current() {
+    if wanted.changing && group.leads_in().is_some() && is_current() {
         group.set_voters(group.membership().version, &ids(&wanted.staying)).await?;
         if is_current() {
             group.remove_learners(group.membership().version, &ids(&wanted.staying)).await?;

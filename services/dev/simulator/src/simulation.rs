@@ -118,7 +118,7 @@ impl Simulation {
                     .then(|| group.space().revision())
             };
             let groups = cells.iter().filter_map(|cell| simulation.group(cluster, *cell));
-            groups.filter(|group| group.leadership().borrow().is_some()).count() == 1
+            groups.filter(|group| group.leads_in().is_some()).count() == 1
                 && cells.iter().all(|cell| seen(cell).is_some() && seen(cell) == seen(&cells[0]))
         })
     }

@@ -488,7 +488,7 @@ mod tests {
     #[tokio::test]
     async fn the_books_are_the_group_s_and_of_one_term() {
         let group = Group::in_memory(Limits::default());
-        let term = group.leadership().borrow().unwrap();
+        let term = group.leads_in().unwrap();
         let clock = SystemClock::shared();
         let books = Books { group: group.clone(), clock: clock.clone(), term };
         let (one, two) = (entry("one", clock.now()), entry("two", clock.now()));

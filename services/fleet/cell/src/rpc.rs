@@ -216,7 +216,7 @@ impl Cell for Orders {
         request: Request<DrainClusterRequest>,
     ) -> Result<Response<DrainClusterResponse>, Status> {
         let hosted = self.hosted(&request.into_inner().cluster_id).await?;
-        let Some(term) = *hosted.group().leadership().borrow() else {
+        let Some(term) = hosted.group().leads_in() else {
             return Err(Status::failed_precondition("another replica leads this cluster"));
         };
         let _awake = hosted.keep_awake();
@@ -271,7 +271,7 @@ impl Cell for Orders {
         let damaged = self.0.damaged.read().iter().filter_map(lost).collect();
         let clusters = self.0.clusters.read();
         let leads = clusters.iter().filter_map(|(id, hosted)| {
-            let term = (*hosted.group().leadership().borrow())?;
+            let term = hosted.group().leads_in()?;
             // One that is alone has nothing to prefer.
             (hosted.group().cells().len() > 1)
                 .then(|| LedCluster { cluster_id: id.to_string(), term: term.0 })
@@ -325,14 +325,14 @@ impl Cell for Orders {
             let leader = hosted.group().leader();
             ClusterReport {
                 cluster_id: id.to_string(),
-                serving: hosted.group().leadership().borrow().is_some(),
+                serving: hosted.group().leads_in().is_some(),
                 revision: hosted.group().space().revision().0,
                 store_bytes: usage.bytes,
                 store_keys: usage.keys,
                 generation: hosted.assignment().generation,
                 leader_cell_id: leader.map(|(cell, _)| cell.to_string()).unwrap_or_default(),
                 leader_term: leader.map(|(_, term)| term.0).unwrap_or_default(),
-                cloud: hosted.group().leadership().borrow().map(|_| hosted.seat().report()),
+                cloud: hosted.group().leads_in().map(|_| hosted.seat().report()),
                 problem: String::new(),
             }
         });

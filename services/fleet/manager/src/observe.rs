@@ -144,6 +144,9 @@ pub(crate) async fn look(state: &State) {
     for (cell, health) in cells.iter().zip(answers) {
         fleet.cells.insert(cell.id, health.is_some());
         let Some(health) = health else {
+            if state.observed.is_reachable(cell.id) {
+                tracing::warn!(cell = %cell.name, "the cell does not answer");
+            }
             state.temperatures.forget(cell.id);
             continue;
         };

@@ -61,7 +61,7 @@ impl Member {
         Description {
             epoch: epoch_of(self.replica.id),
             version,
-            leads: self.leadership().borrow().is_some(),
+            leads: self.leads_in().is_some(),
             founded: has_lived || has_elected || version > 0,
         }
     }

@@ -34,7 +34,7 @@ impl Member {
     /// Stands for election when it is this replica's turn, unless somebody leads by then.
     pub(crate) async fn campaign(&self) {
         let Ok(_once) = self.campaigning.try_lock() else { return };
-        let Some(using) = self.use_if(|| true) else { return };
+        let Some(using) = self.use_if_open() else { return };
         let (raft, tenant) = (&using.0.raft, self.tenant());
         let Some(rank) = self.rank(raft) else { return };
         let before = raft.metrics().borrow_watched().vote;

@@ -81,8 +81,18 @@ impl Group {
     }
 
     /// The term in which this replica leads, and has applied all earlier terms; `None` when it does not.
+    pub fn leads_in(&self) -> Option<Term> {
+        match &self.backing {
+            Backing::Memory(memory) => *memory.leadership.borrow(),
+            Backing::Member(member) => member.leads_in(),
+        }
+    }
+
+    /// Tells of changes of [`Group::leads_in`]. Loops that run on the leader start and stop by it, and put its term
+    /// into [`Command::fence`].
     ///
-    /// Loops that run on the leader start and stop by it, and put its term into [`Command::fence`].
+    /// For a look, take the other: a borrow is a lock, and a second one in the same statement waits for ever behind a
+    /// change that waits for the first.
     pub fn leadership(&self) -> watch::Receiver<Option<Term>> {
         match &self.backing {
             Backing::Memory(memory) => memory.leadership.subscribe(),
@@ -155,7 +165,7 @@ impl Group {
     /// meantime stays, and its neighbours are tried again in the next round.
     pub async fn delete_expired(&self, now_ms: i64) -> Result<usize, WriteError> {
         self.space().forget_history(now_ms);
-        let Some(term) = *self.leadership().borrow() else { return Ok(0) };
+        let Some(term) = self.leads_in() else { return Ok(0) };
         let mut deleted = 0;
         loop {
             let expired = self.space().expired(now_ms, EXPIRED_PER_COMMAND);

@@ -37,11 +37,11 @@ pub struct HostConfig {
     /// Bounds of every tenant's key space.
     pub limits: Limits,
     pub log: LogConfig,
-    /// A group that wrote nothing for so long has its Raft closed.
+    /// A group without peers has its Raft closed, and writes without, when that was not used for so long.
     pub rest_after: Duration,
-    /// A group that wrote so much has its Raft closed and opened again, since its rings have grown by then.
+    /// Or when it has taken so many writes, in their next gap.
     pub rest_after_writes: u64,
-    /// The same for a replica with peers, in its next pause; every request and message counts.
+    /// A replica with peers gets a new Raft in a pause after so many requests and messages: its rings have grown.
     pub renew_after_uses: u64,
     /// Entries that a group with peers keeps behind its checkpoint; a replica that lacks more is sent a snapshot.
     pub entries_kept: u64,
@@ -58,7 +58,7 @@ impl HostConfig {
             limits: Limits::default(),
             log: LogConfig::default(),
             rest_after: Duration::from_secs(2),
-            rest_after_writes: 100_000,
+            rest_after_writes: 256,
             renew_after_uses: 256,
             entries_kept: 2_000,
             transport: None,
@@ -228,7 +228,7 @@ impl Host {
 
     /// Raft of a group with peers is open all the time: it has to answer.
     async fn wake(&self, member: &Arc<Member>) -> Result<(), HostError> {
-        if member.has_peers() || member.leadership().borrow().is_none() {
+        if member.has_peers() || member.leads_in().is_none() {
             let opened = member.open().await;
             opened.map(drop).map_err(|error| HostError::Consensus {
                 tenant: member.tenant(),

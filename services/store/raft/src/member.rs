@@ -1,13 +1,13 @@
 //! One group on this cell: its replica, and its Raft while there is something to do.
 //!
-//! An open Raft costs tasks and rings of some hundred KiB, so it is opened by the first write and closed
-//! when nothing was written for a while; state, leadership and watches do not notice. A replica that is a
-//! majority by itself needs no Raft to know that it leads and that what is durable is committed; one with
-//! peers keeps a Raft open, a new one now and then (`renewal`), looks after its leader (`tend`), and tells who leads
-//! from what Raft says.
+//! An open Raft costs tasks and rings of some hundred KiB, so it is closed when it is not needed; state, leadership
+//! and watches do not notice. A replica that is the whole group needs none to know that it leads, nor to write
+//! (`alone`); one with peers keeps a Raft open, a new one now and then (`renewal`), looks after its leader (`tend`),
+//! and tells who leads from what Raft says.
 //!
 //! Clients' reads and writes, and what other replicas ask, are in `route`.
 
+mod alone;
 mod renewal;
 
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::route::{ReadGate, Receiving};
 use crate::storage::{self, LogStore, Machine};
 use crate::tend::Awake;
 use crate::transport::{Standing, Transport};
-use crate::types::{ReplicaId, Types};
+use crate::types::{Metrics, ReplicaId, Types};
 use crate::{HostError, WriteError};
 
 /// When asking again makes sense after an answer that says nothing.
@@ -80,8 +80,9 @@ pub(crate) struct Member {
     /// What is left of this group's [`GROUP_UNITS`].
     pub(crate) share: Semaphore,
     open: RwLock<Option<Arc<Open>>>,
-    /// Held while Raft is being opened or closed.
-    door: Mutex<()>,
+    /// Held while Raft is being opened or closed, and shared by those who change the log without it.
+    door: tokio::sync::RwLock<()>,
+    run: parking_lot::Mutex<Option<alone::Run>>,
     closed: AtomicBool,
     /// This replica has just made the group: all others are made having voted for it, so it leads at once.
     founder: AtomicBool,
@@ -98,8 +99,6 @@ pub(crate) const WEIGHT_UNIT: usize = 1024;
 /// Raft while it is open.
 pub(crate) struct Open {
     pub(crate) raft: Raft,
-    /// See [`crate::HostConfig::entries_kept`].
-    entries_kept: u64,
     users: AtomicUsize,
     /// How many there have been.
     uses: AtomicU64,
@@ -158,7 +157,8 @@ impl Member {
             changing: Mutex::new(()),
             share: Semaphore::new(GROUP_UNITS),
             open: RwLock::new(None),
-            door: Mutex::new(()),
+            door: tokio::sync::RwLock::new(()),
+            run: parking_lot::Mutex::default(),
             closed: AtomicBool::new(false),
             founder: AtomicBool::new(founder),
             leadership,
@@ -176,6 +176,10 @@ impl Member {
         &self.replica.space
     }
 
+    pub(crate) fn leads_in(&self) -> Option<Term> {
+        *self.leadership.borrow()
+    }
+
     pub(crate) fn leadership(&self) -> watch::Receiver<Option<Term>> {
         self.leadership.subscribe()
     }
@@ -186,21 +190,61 @@ impl Member {
 
     /// Writes a checkpoint now, if anything was applied since the last one.
     pub(crate) async fn checkpoint(&self) -> Result<(), WriteError> {
-        let using = self.open().await?;
+        if self.is_closed() {
+            return Err(WriteError::Closed);
+        }
         let applied = self.replica.applied();
         if self.replica.saved_checkpoint().map(|saved| saved.applied) != applied {
             let saved = storage::save(&self.replica).await;
             saved.map_err(|error| unavailable(format!("the checkpoint cannot be written: {error}")))?;
         }
-        let index = applied.map(|position| position.index);
-        shorten_log(&self.replica, &using.0).await?;
-        if !self.replica.is_sole_voter() {
+        self.shorten_log().await
+    }
+
+    /// Begins a checkpoint beside the writes that go on, if one is due.
+    pub(crate) fn checkpoint_if_due(self: &Arc<Self>) {
+        if !self.replica.checkpoint_is_due() {
+            return;
+        }
+        let (member, tenant) = (self.clone(), self.tenant());
+        tokio::spawn(async move {
+            if let Err(error) = storage::save(&member.replica).await {
+                tracing::warn!(%tenant, %error, "cannot write a checkpoint; the log grows meanwhile");
+            } else if let Err(error) = member.shorten_log().await {
+                tracing::warn!(%tenant, %error, "cannot shorten the log");
+            } else {
+                // A burst may have ended meanwhile.
+                member.checkpoint_if_due();
+            }
+        });
+    }
+
+    /// Purges the log up to the checkpoint on disk, but for what lagging peers may need.
+    async fn shorten_log(&self) -> Result<(), WriteError> {
+        let Some(saved) = self.replica.saved_checkpoint().map(|saved| saved.applied) else { return Ok(()) };
+        if self.purge_alone(saved).await? {
             return Ok(());
         }
-        let wait = using.0.raft.wait(Some(CHECKPOINT_TIMEOUT));
-        let purged =
-            wait.metrics(|metrics| metrics.purged.map(|id| id.index()) >= index, "checkpoint and purge");
-        purged.await.map(drop).map_err(|error| unavailable(error.to_string()))
+        let using = self.open().await?;
+        let (raft, replica, deadline) = (&using.0.raft, &self.replica, Instant::now() + CHECKPOINT_TIMEOUT);
+        // Asked until it is done: Raft drops the request while it is busy with an earlier one.
+        while Instant::now() < deadline {
+            raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))?;
+            if until(raft, RETRY_PAUSE, |now| now.snapshot.map(|id| id.index()) >= Some(saved.index)).await {
+                break;
+            }
+        }
+        let state = replica.log.state(replica.group).ok().flatten().unwrap_or_default();
+        let (is_alone, fitting) = (!self.has_peers(), KEPT_BYTES * state.entries / state.bytes.max(1));
+        let kept = if is_alone { 0 } else { self.raft_configs.entries_kept.min(fitting) };
+        let Some(up_to) = saved.index.checked_sub(kept) else { return Ok(()) };
+        raft.trigger().purge_log(up_to).await.map_err(|fatal| unavailable(fatal.to_string()))?;
+        // A leader with peers purges nothing that it is just sending, which may take long.
+        let is_purged = |now: &Metrics| now.purged.map(|id| id.index()) >= Some(up_to);
+        if is_alone && !until(raft, CHECKPOINT_TIMEOUT, is_purged).await {
+            return Err(unavailable("the log is not purged in time".to_owned()));
+        }
+        Ok(())
     }
 
     /// Raft, opened if it is not.
@@ -208,7 +252,7 @@ impl Member {
         if let Some(open) = &*self.open.read() {
             return Ok(Use::new(open));
         }
-        let _door = self.door.lock().await;
+        let _door = self.door.write().await;
         if self.is_closed() {
             return Err(WriteError::Closed);
         }
@@ -222,6 +266,7 @@ impl Member {
 
     /// Opens Raft; the caller holds the door. With `leads_on`, a leader among peers stays one.
     async fn start(&self, leads_on: bool) -> Result<Use, WriteError> {
+        self.end_run().await?;
         // Raft takes what it finds in the log for durable, and a sole voter for committed.
         self.replica.log.synced(self.replica.group).await.map_err(|error| unavailable(error.to_string()))?;
         let generation = self.replica.next_generation();
@@ -247,7 +292,6 @@ impl Member {
         }
         let open = Arc::new(Open {
             raft,
-            entries_kept: configs.entries_kept,
             users: AtomicUsize::new(0),
             uses: AtomicU64::new(0),
             started: Instant::now(),
@@ -269,7 +313,7 @@ impl Member {
         Ok(using)
     }
 
-    /// Takes a Raft that has stopped out of use; the next write opens another.
+    /// Takes a Raft that has stopped out of use; whoever needs one opens another.
     pub(crate) fn discard(&self, broken: &Arc<Open>) {
         let mut open = self.open.write();
         if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, broken)) {
@@ -281,13 +325,13 @@ impl Member {
     /// Closes Raft if it has not been used for `idle`, or has taken `writes` since it was opened.
     /// Says whether it is open still.
     pub(crate) async fn rest(&self, idle: Duration, writes: u64) -> bool {
-        let _door = self.door.lock().await;
+        let _door = self.door.write().await;
         let taken = {
             let mut slot = self.open.write();
             let Some(open) = &*slot else { return false };
             // Only new users come through the slot, and the slot is ours.
             let tired = |since| since >= idle || open.writes.load(Ordering::Relaxed) >= writes;
-            let leads_alone = self.replica.is_sole_voter() && self.leadership.borrow().is_some();
+            let leads_alone = self.replica.is_sole_voter() && self.leads_in().is_some();
             if !(leads_alone && open.unused_for().is_some_and(tired)) {
                 return true;
             }
@@ -302,9 +346,9 @@ impl Member {
         self.open.read().clone()
     }
 
-    /// Raft if it is open and `needed`, which is asked only then.
-    pub(crate) fn use_if(&self, needed: impl FnOnce() -> bool) -> Option<Use> {
-        self.open.read().as_ref().filter(|_| needed()).map(Use::new)
+    /// Raft if it is open, which it then stays.
+    pub(crate) fn use_if_open(&self) -> Option<Use> {
+        self.open.read().as_ref().map(Use::new)
     }
 
     /// Has the host's next round look at this group.
@@ -382,7 +426,7 @@ impl Member {
     }
 
     pub(crate) fn leading_cell(&self) -> Option<(CellId, Term)> {
-        let reign = match *self.leadership.borrow() {
+        let reign = match self.leads_in() {
             Some(Term(term)) => Some((term, self.replica.id)),
             None => self.reign(),
         };
@@ -416,9 +460,12 @@ impl Member {
             self.hand_over().await;
         }
         self.closed.store(true, Ordering::Release);
-        let _door = self.door.lock().await;
+        let _door = self.door.write().await;
         let taken = self.open.write().take();
         self.shut(taken).await;
+        // Whoever closes goes by the state as it is afterwards, so nothing is acknowledged later.
+        let _ = self.end_run().await;
+        self.replica.next_generation();
         let replica = self.replica.clone();
         if let Err(error) = crate::blocking::spawn(move || replica.retire()).await {
             tracing::error!(tenant = %self.tenant(), %error, "a checkpoint may still be in the making");
@@ -479,35 +526,6 @@ async fn follow_leadership(
     if !replica.is_sole_voter() && replica.generation() == generation {
         leadership.send_if_modified(|term| term.take().is_some());
     }
-}
-
-/// Writes a checkpoint beside the writes that go on, then lets openraft drop the log before it.
-pub(crate) async fn checkpoint_aside(replica: Arc<Replica>, using: Use) {
-    if let Err(error) = storage::save(&replica).await {
-        tracing::warn!(tenant = %replica.tenant, %error, "cannot write a checkpoint; the log grows meanwhile");
-        return;
-    }
-    if let Err(error) = shorten_log(&replica, &using.0).await {
-        tracing::warn!(tenant = %replica.tenant, %error, "cannot shorten the log");
-    }
-}
-
-/// Tells Raft of the checkpoint on disk, and has it purge the log up to there, but for what lagging peers may need.
-async fn shorten_log(replica: &Replica, open: &Open) -> Result<(), WriteError> {
-    let Some(index) = replica.saved_checkpoint().map(|saved| saved.applied.index) else { return Ok(()) };
-    let (raft, deadline) = (&open.raft, Instant::now() + CHECKPOINT_TIMEOUT);
-    // Asked until it is done: Raft drops the request while it is busy with an earlier one.
-    while Instant::now() < deadline {
-        raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))?;
-        if until(raft, RETRY_PAUSE, |now| now.snapshot.map(|id| id.index()) >= Some(index)).await {
-            break;
-        }
-    }
-    let state = replica.log.state(replica.group).ok().flatten().unwrap_or_default();
-    let fitting = KEPT_BYTES * state.entries / state.bytes.max(1);
-    let kept = if replica.is_sole_voter() { 0 } else { open.entries_kept.min(fitting) };
-    let Some(up_to) = index.checked_sub(kept) else { return Ok(()) };
-    raft.trigger().purge_log(up_to).await.map_err(|fatal| unavailable(fatal.to_string()))
 }
 
 /// Units that one group may have in flight, so that one that is stuck leaves the others room.

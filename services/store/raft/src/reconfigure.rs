@@ -124,7 +124,7 @@ impl Member {
     }
 
     async fn begin(&self, asked: u64) -> Result<Change<'_>, MembershipError> {
-        if self.leadership().borrow().is_none() {
+        if self.leads_in().is_none() {
             return Err(MembershipError::NotLeader);
         }
         let turn = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;

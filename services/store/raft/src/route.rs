@@ -27,9 +27,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoint;
-use crate::member::{
-    GROUP_UNITS, MAX_UNITS, Member, Raft, Unanswered, WEIGHT_UNIT, checkpoint_aside, unavailable,
-};
+use crate::member::{GROUP_UNITS, MAX_UNITS, Member, Raft, Unanswered, WEIGHT_UNIT, unavailable};
 use crate::message::{Request, Response};
 use crate::types::{Payload, Proposal, ReplicaId, Vote, position};
 use crate::{WriteError, codec, storage};
@@ -79,7 +77,7 @@ impl Member {
         !self.replica.is_sole_voter()
     }
 
-    pub(crate) async fn write(&self, command: Command) -> Result<Vec<Applied>, WriteError> {
+    pub(crate) async fn write(self: &Arc<Self>, command: Command) -> Result<Vec<Applied>, WriteError> {
         if !self.disk_takes(&command) && !self.has_peers() {
             return Err(WriteError::NoSpace);
         }
@@ -109,7 +107,7 @@ impl Member {
     }
 
     /// A full disk takes deletes, and what leads to one while that leaves room for them.
-    fn disk_takes(&self, command: &Command) -> bool {
+    pub(crate) fn disk_takes(&self, command: &Command) -> bool {
         let log = &self.replica.log;
         !grows(command) || log.accepting() || (command.leads_to_delete && !log.exhausted())
     }
@@ -122,7 +120,10 @@ impl Member {
         Ok([own, self.in_flight.acquire_many(units).await.map_err(|_| WriteError::Closed)?])
     }
 
-    async fn route(&self, command: Arc<Command>, encoded: Bytes) -> Result<Outcome, WriteError> {
+    async fn route(self: &Arc<Self>, command: Arc<Command>, encoded: Bytes) -> Result<Outcome, WriteError> {
+        if let Some(outcome) = self.take_alone(&command, &encoded).await? {
+            return Ok(outcome);
+        }
         let fenced = command.fence.is_some();
         let deadline = Instant::now() + QUORUM_PATIENCE;
         loop {
@@ -141,7 +142,11 @@ impl Member {
     }
 
     /// Takes a command as the leader. [`WriteError::NoLeader`] means that nothing happened.
-    async fn take(&self, command: Arc<Command>, encoded: Bytes) -> Result<(Position, Outcome), WriteError> {
+    async fn take(
+        self: &Arc<Self>,
+        command: Arc<Command>,
+        encoded: Bytes,
+    ) -> Result<(Position, Outcome), WriteError> {
         if !self.disk_takes(&command) {
             return Err(WriteError::NoSpace);
         }
@@ -164,9 +169,7 @@ impl Member {
         };
         match written {
             Ok(response) => {
-                if self.replica.checkpoint_is_due() {
-                    tokio::spawn(checkpoint_aside(self.replica.clone(), using));
-                }
+                self.checkpoint_if_due();
                 match response.data.0 {
                     Some(outcome) => Ok((position(&response.log_id), outcome)),
                     None => Err(unavailable("the write was replaced by another leader's".to_owned())),
@@ -202,7 +205,7 @@ impl Member {
         if self.is_closed() {
             return Err(WriteError::Closed);
         }
-        if self.leadership().borrow().is_some() && self.replica.is_sole_voter() {
+        if self.leads_in().is_some() && self.replica.is_sole_voter() {
             // Whoever was told of a write was told after it was applied here, and nobody else could have
             // taken one.
             return Ok(self.space().revision());
@@ -379,7 +382,7 @@ impl Member {
         })
     }
 
-    async fn take_forwarded(&self, raft: &Raft, entry: Bytes) -> Result<Response, String> {
+    async fn take_forwarded(self: &Arc<Self>, raft: &Raft, entry: Bytes) -> Result<Response, String> {
         if !matches!(self.leader(raft), Leader::Here) {
             return Ok(Response::NotLeader);
         }

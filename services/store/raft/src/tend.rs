@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::Host;
-use crate::member::{Member, RETRY_PAUSE, Raft, checkpoint_aside};
+use crate::member::{Member, RETRY_PAUSE, Raft};
 use crate::message::Request;
 use crate::peers::Step;
 use crate::transport::{Standing, Transport};
@@ -107,10 +107,8 @@ impl Member {
             }
             return self.stir();
         }
-        if let Some(using) = self.use_if(|| self.replica.checkpoint_is_due()) {
-            tokio::spawn(checkpoint_aside(self.replica.clone(), using));
-        }
-        let leads = self.leadership().borrow().is_some();
+        self.checkpoint_if_due();
+        let leads = self.leads_in().is_some();
         if (leads && self.replica.is_sole_voter()) || self.is_ousted() {
             return;
         }

@@ -94,7 +94,7 @@ async fn linearizable_reads_cause_no_sync() {
 async fn a_write_of_the_leader_s_loop_is_never_sent_on() {
     let cells = Cells::start(plain).await;
     let leader = cells.leader(&[0, 1, 2]).await;
-    let term = *cells.group(leader).await.leadership().borrow();
+    let term = cells.group(leader).await.leads_in();
     let fenced = |name: &str| Command { fence: term, ..create(name) };
     let began = Instant::now();
     let elsewhere = cells.group((leader + 1) % 3).await.write(fenced("elsewhere")).await;
@@ -144,7 +144,7 @@ async fn a_deleted_replica_does_not_come_back() {
 async fn a_dead_leader_is_followed_by_another() {
     let mut cells = Cells::start(plain).await;
     let mut leader = cells.leader(&[0, 1, 2]).await;
-    let mut term = *cells.group(leader).await.leadership().borrow();
+    let mut term = cells.group(leader).await.leads_in();
     let mut slowest = Duration::ZERO;
     for round in 0..6 {
         let before = format!("{round}-before");
@@ -161,7 +161,7 @@ async fn a_dead_leader_is_followed_by_another() {
         assert_eq!(batch.events[0].entry.key.name.as_ref(), format!("{round}-after"));
         let dead = leader;
         leader = cells.leader(&others).await;
-        let new_term = *cells.group(leader).await.leadership().borrow();
+        let new_term = cells.group(leader).await.leads_in();
         assert!(new_term > term, "round {round}: {new_term:?} after {term:?}");
         term = new_term;
         cells.boot(dead).await;
@@ -241,7 +241,7 @@ async fn one_broken_line_does_not_unseat_a_leader() {
     let cells = Cells::start(plain).await;
     let leader = cells.leader(&[0, 1, 2]).await;
     let (deaf, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let term = *cells.group(leader).await.leadership().borrow();
+    let term = cells.group(leader).await.leads_in();
     cells.net.cut_one_way(cells.ids[leader], cells.ids[deaf]);
     cells.net.cut_one_way(cells.ids[deaf], cells.ids[leader]);
     let until = Instant::now() + Duration::from_secs(2);
@@ -251,7 +251,7 @@ async fn one_broken_line_does_not_unseat_a_leader() {
         cells.group(other).await.write(create(&number.to_string())).await.expect("a write");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(*cells.group(leader).await.leadership().borrow(), term);
+    assert_eq!(cells.group(leader).await.leads_in(), term);
     cells.net.heal();
     reaches(&cells.group(deaf).await, cells.group(leader).await.space().revision()).await;
     cells.close().await;
@@ -413,12 +413,14 @@ async fn a_group_without_peers_rests_on_a_host_that_has_some() {
     let host = cells.host(0);
     let alone = host.create(base_ids::TenantId::generate(), Command::default()).await.expect("a group");
     alone.write(create("before")).await.expect("a write");
+    alone.remove_learners(0, &[]).await.expect("no change, but it opens Raft");
+    assert_eq!(host.awake(), 2);
     let deadline = Instant::now() + Duration::from_secs(30);
     while host.awake() > 1 {
         assert!(Instant::now() < deadline, "being looked after keeps its Raft open");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let fence = Some(alone.leadership().borrow().expect("it leads on"));
+    let fence = Some(alone.leads_in().expect("it leads on"));
     alone.write(Command { fence, ..create("after") }).await.expect("in the same term");
     cells.close().await;
 }

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
+use futures::FutureExt;
 use store_mvcc::{
-    Command, EventKind, Expect, Key, Limits, Op, ReadError, Rejected, Revision, Space, Term, Value,
+    Command, EventKind, Expect, Key, Limits, Op, Quota, ReadError, Rejected, Revision, Space, Term, Value,
 };
 use store_raft::{Group, Host, HostConfig, HostError, WriteError};
 
@@ -215,7 +216,7 @@ fn over_quota_only_what_shrinks_goes_through() {
 fn a_loop_that_outlived_its_term_writes_nothing() {
     everywhere(|mut world| async move {
         let group = world.next_leading().await;
-        let term = group.leadership().borrow().expect("somebody leads");
+        let term = group.leads_in().expect("somebody leads");
         for (fence, expected) in [
             (None, "at 1"),
             (Some(term), "at 2"),
@@ -305,6 +306,8 @@ fn expired_entries_are_deleted_when_told_the_time() {
             shared: false,
         });
         let group = world.next_leading().await;
+        let room = Quota { bytes: 1 << 20, keys: 2_000 };
+        group.write(command(vec![room.to_op()])).await.expect("room for the burst");
         group.write(command(burst.collect())).await.expect("a write");
         assert_eq!(
             group.delete_expired(100).await.expect("a sweep"),
@@ -325,7 +328,7 @@ fn a_closed_group_says_so() {
         assert!(matches!(written, Err(WriteError::Closed)), "{written:?}");
         assert!(matches!(group.read_index().await, Err(WriteError::Closed)));
         assert!(matches!(watch.next().await, Err(ReadError::Closed)));
-        assert_eq!(*group.leadership().borrow(), None);
+        assert_eq!(group.leads_in(), None);
     });
 }
 
@@ -427,43 +430,49 @@ async fn a_checkpoint_shortens_the_log_and_keeps_the_history() {
     }
 }
 
+/// Rotating a key opens Raft, under writes that went without it until then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_rests_and_wakes_without_anybody_noticing() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let mut config = config();
-    config.rest_after = Duration::ZERO;
-    config.limits = Limits::default();
-    let host = Host::open(directory.path(), config).await.expect("open");
-    let group = host.create(TenantId::generate(), Command::default()).await.expect("create");
-    let term = *group.leadership().borrow();
+    let (directory, tenant) = (tempfile::tempdir().expect("a directory"), TenantId::generate());
+    let config = HostConfig { rest_after: Duration::ZERO, limits: Limits::default(), ..config() };
+    let host = Host::open(directory.path(), config.clone()).await.expect("open");
+    let group = host.create(tenant, Command::default()).await.expect("create");
+    let fence = group.leads_in();
     let mut watch = group.space().watch("things", Revision(0)).expect("a watch");
-    let writer = {
-        let group = group.clone();
-        tokio::spawn(async move {
-            for write in 0..60 {
-                let op = put(&format!("k{write}"), "x", Expect::Absent);
-                group.write(command(vec![op])).await.expect("a write");
-                tokio::time::sleep(Duration::from_millis(if write % 10 == 0 { 120 } else { 1 })).await;
-            }
-        })
+    let write = async |name: String| {
+        let command = Command { fence, ..command(vec![put(&name, "x", Expect::Absent)]) };
+        group.write(command).await.expect("every write is answered, in the first term");
     };
-    let mut seen = 0;
-    while seen < 60 {
+    for round in 0..4 {
+        write(format!("{round}")).await;
+        host.checkpoint(tenant).await.expect("a checkpoint");
+        assert_eq!(host.awake(), 0, "neither needs Raft");
+        let writers = (0..20).map(async |writer| {
+            for number in 0..10 {
+                write(format!("{round}-{writer}-{number}")).await;
+            }
+        });
+        let (_, rotated) = tokio::join!(biased; futures::future::join_all(writers), host.rotate_key(tenant));
+        rotated.expect("a new key");
+        let rested = tokio::time::timeout(Duration::from_secs(10), async {
+            while host.awake() > 0 {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        });
+        rested.await.expect("it goes to rest");
+    }
+    write("last".to_owned()).await;
+    let _ = tokio::task::unconstrained(write("abandoned".to_owned())).now_or_never();
+    let (mut seen, all) = (0, 4 * 201 + 2);
+    while seen < all {
         for event in watch.next().await.expect("events").events {
             seen += 1;
             assert_eq!(event.revision, Revision(seen));
         }
     }
-    writer.await.expect("the writer");
-    assert_eq!(*group.leadership().borrow(), term);
-    let rested = tokio::time::timeout(Duration::from_secs(10), async {
-        while host.awake() > 0 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    });
-    rested.await.expect("it goes to rest");
-    group.write(command(vec![put("last", "x", Expect::Absent)])).await.expect("it wakes");
-    assert_eq!(host.awake(), 1);
+    host.close().await;
+    let host = Host::open(directory.path(), config).await.expect("reopen");
+    assert_eq!(host.open_group(tenant).await.expect("the group").space().usage().keys, all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

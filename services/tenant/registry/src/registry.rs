@@ -165,7 +165,7 @@ impl Registry {
 
     /// The newest term this replica leads in, for loops that ask through the registry.
     pub fn leading(&self) -> Option<Term> {
-        *self.group.leadership().borrow()
+        self.group.leads_in()
     }
 }
 

@@ -390,5 +390,5 @@ async fn prune(shared: Arc<Shared>) {
 }
 
 fn leads(hosted: &Hosted) -> bool {
-    hosted.group().leadership().borrow().is_some()
+    hosted.group().leads_in().is_some()
 }

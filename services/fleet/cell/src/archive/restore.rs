@@ -426,7 +426,7 @@ mod tests {
 
     fn cluster(limits: Limits) -> (Group, Term, Backlog) {
         let group = Group::in_memory_with(Space::from_entries(limits, Revision(1), Entries::default()));
-        let term = group.leadership().borrow().unwrap();
+        let term = group.leads_in().unwrap();
         (group, term, Backlog::new(tenant_restore::is_archived))
     }
 

@@ -32,7 +32,7 @@ impl MembershipService {
 impl Membership for MembershipService {
     async fn get_membership(&self, request: Request<GetMembershipRequest>) -> Answer<GetMembershipResponse> {
         let hosted = self.hosted(&request.get_ref().cluster_id).await?;
-        let (members, leads) = (hosted.group().membership(), hosted.group().leadership().borrow().is_some());
+        let (members, leads) = (hosted.group().membership(), hosted.group().leads_in().is_some());
         Ok(Response::new(GetMembershipResponse { version: members.version, leads, epoch: members.epoch }))
     }
 

@@ -61,7 +61,7 @@ pub(crate) async fn pack(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(round).await;
         let space = |hosted: &Arc<Hosted>| {
-            let follows = hosted.group().leadership().borrow().is_none();
+            let follows = hosted.group().leads_in().is_none();
             (follows || hosted.dozing.lock().is_some()).then(|| Arc::downgrade(hosted.group().space()))
         };
         let spaces: Vec<_> = shared.clusters.read().values().filter_map(space).collect();

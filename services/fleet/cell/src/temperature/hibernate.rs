@@ -134,7 +134,7 @@ async fn cool(shared: Arc<Shared>, hosted: Arc<Hosted>, after: Duration) {
 
 fn look(hosted: &Hosted) -> Seen {
     let (group, dozing) = (hosted.group(), *hosted.dozing.lock());
-    let role = match (group.leadership().borrow().is_some(), group.cells().len() > 1) {
+    let role = match (group.leads_in().is_some(), group.cells().len() > 1) {
         (true, false) => Role::Alone(dozing),
         (true, true) => Role::Leader(dozing),
         (false, _) => Role::Follower,
@@ -155,7 +155,7 @@ fn announced(space: &Space, revision: Revision) -> Option<i64> {
 }
 
 async fn announce(hosted: &Hosted, due_ms: i64, now_ms: i64) {
-    let Some(term) = *hosted.group().leadership().borrow() else { return };
+    let Some(term) = hosted.group().leads_in() else { return };
     let (key, value) =
         (Key::new(IDLE, "due"), Value { body: due_ms.to_string().into(), stamp: Bytes::new() });
     let op = Op::Put { key, value, expect: Expect::Any, expires_at_ms: None, shared: false };

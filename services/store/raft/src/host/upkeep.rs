@@ -95,9 +95,8 @@ fn footprint(replica: &Replica) -> Footprint {
     }
 }
 
-/// Only groups that are written to can change their usage, and those are awake.
 fn tell_alarms(host: &Host, alarmed: &mut HashSet<TenantId>) {
-    for member in host.awake_members() {
+    for member in host.members() {
         let (tenant, space) = (member.tenant(), member.space());
         if space.alarms() == Alarms::default() {
             if alarmed.remove(&tenant) {
@@ -119,15 +118,19 @@ impl Member {
         patience: Duration,
     ) -> Result<(), WriteError> {
         let failed = |error: &dyn std::error::Error| unavailable(error.to_string());
-        let using = self.open().await?;
         let replica = self.replica.clone();
         storage::blocking(move || replica.save_as(mode)).await.map_err(|error| failed(&error))?;
-        let (raft, log, group) = (&using.0.raft, &self.replica.log, self.replica.group);
+        let (log, group) = (&self.replica.log, self.replica.group);
         let purged = || log.state(group).ok().flatten().and_then(|state| state.purged).map(|at| at.index);
         let trim = async {
+            if let Some(saved) = self.replica.saved_checkpoint() {
+                self.purge_alone(saved.applied).await?;
+            }
             // Asked until it is done: openraft drops the one request while it builds an older snapshot, and cuts
             // the other short until it knows of this one.
             while purged() < Some(index) {
+                let using = self.open().await?;
+                let raft = &using.0.raft;
                 raft.trigger().snapshot().await.map_err(|error| failed(&error))?;
                 raft.trigger().purge_log(index).await.map_err(|error| failed(&error))?;
                 tokio::time::sleep(PURGE_POLL).await;

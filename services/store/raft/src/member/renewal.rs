@@ -25,12 +25,12 @@ impl Member {
         if !self.has_peers() || !self.peek().is_some_and(|open| is_due(&open)) {
             return;
         }
-        let _door = self.door.lock().await;
+        let _door = self.door.write().await;
         if self.is_closed() || self.changing.try_lock().is_err() {
             return;
         }
         let Some(old) = self.open.write().take_if(|open| is_due(open)) else { return };
-        let leads = self.leadership.borrow().is_some();
+        let leads = self.leads_in().is_some();
         // From here on the old one has no say in who leads, so its end stops no controller.
         self.replica.next_generation();
         self.shut(Some(old)).await;

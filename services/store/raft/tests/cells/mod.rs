@@ -261,7 +261,7 @@ impl Cells {
     pub async fn leader(&self, among: &[usize]) -> usize {
         for _ in 0..400 {
             for place in among {
-                if self.group(*place).await.leadership().borrow().is_some() {
+                if self.group(*place).await.leads_in().is_some() {
                     return *place;
                 }
             }

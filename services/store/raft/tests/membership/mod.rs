@@ -144,12 +144,12 @@ async fn a_dead_cell_is_replaced_and_stays_out_when_it_returns() {
     cells.kill(0, Crash::Lost).await;
     change(&cells, &[1, 2], &[1, 2, 3]).await;
     let leader = cells.group(cells.leader(&[1, 2, 3]).await).await;
-    let term = *leader.leadership().borrow();
+    let term = leader.leads_in();
     cells.boot(0).await;
     is_ousted(&cells, 0, "was removed").await;
     assert!(cells.host(0).join_as_learner(cells.tenant, &cells.ids).await.is_err());
     write(&cells, 3, "b").await;
-    assert_eq!(*leader.leadership().borrow(), term);
+    assert_eq!(leader.leads_in(), term);
     cells.close().await;
 }
 
