@@ -201,10 +201,13 @@ pub(crate) async fn machine(shared: &Shared, token: &ClientToken) -> Outcome {
     }
 }
 
-/// What was just written is seen at once: the next step need not wait for the watch, nor repeat this one.
+/// What was just written is seen at once: the next step need not wait for the watch, nor repeat this one. Unless
+/// the watch has overtaken the answer: it would not say again that the node has become Ready since.
 fn wrote(shared: &Shared, node: &Object) {
-    let view = NodeView::of(node);
-    shared.state.lock().nodes.insert(view.name.clone(), view);
+    let (view, mut state) = (NodeView::of(node), shared.state.lock());
+    if node.header.revision > state.nodes_heard {
+        state.nodes.insert(view.name.clone(), view);
+    }
 }
 
 /// The machine is a Ready node: whatever was wrong with its pool is over, once nothing else of it is.

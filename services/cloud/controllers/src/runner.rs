@@ -130,6 +130,8 @@ pub(crate) struct State {
     pub schemes: BTreeMap<String, String>,
     pub nodes: BTreeMap<String, NodeView>,
     pub nodes_synced: bool,
+    /// The revision of the last Node that their watch has told of.
+    pub nodes_heard: u64,
     /// Those that need something, by `namespace/name`.
     pub services: BTreeMap<String, ServiceView>,
     pub services_synced: bool,
@@ -428,6 +430,7 @@ impl Runner {
                     keys.push(Key::Pools);
                 }
                 Signal::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
+                    state.nodes_heard = object.header.revision;
                     let view = NodeView::of(&object);
                     let name = view.name.clone();
                     // The usual heartbeat ends here.
@@ -437,6 +440,7 @@ impl Runner {
                     }
                 }
                 Signal::Event(WatchEvent::Deleted(object)) => {
+                    state.nodes_heard = object.header.revision;
                     state.nodes.remove(&*object.header.name);
                     changed.insert(object.header.name.to_string());
                 }
