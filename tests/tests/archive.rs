@@ -153,7 +153,7 @@ async fn a_bad_archive_harms_nothing_and_a_good_one_outlives_the_cell() -> Resul
     }
     fs::rename(fleet.data().join("archive"), fleet.data().join("away"))?;
     all_refused("object store is unreachable")?;
-    let last = demo.create("third").await?;
+    demo.create("third").await?;
     fs::rename(fleet.data().join("away"), fleet.data().join("archive"))?;
     assert_eq!(demo.names().await?, ["first", "second", "third"]);
     refused(&fleet, "get never", "no such cluster")?;
@@ -165,14 +165,17 @@ async fn a_bad_archive_harms_nothing_and_a_good_one_outlives_the_cell() -> Resul
         "{receipts}"
     );
 
+    let (last, written) = (demo.create("very-last").await?, Instant::now());
     until("the archive by itself", async || Ok(archived(&fleet, "demo")? >= last)).await?;
+    // Twice what is promised, for a debug build on a busy machine; the bench has the figure.
+    ensure!(written.elapsed() < Duration::from_secs(20), "archived after {:?}", written.elapsed());
     fleet.kill()?;
     fs::remove_dir_all(fleet.data().join("cells/cell-1/store"))?;
     fs::remove_file(fleet.data().join("cells/cell-1/provider.key"))?;
     fleet.start_again()?;
     refused(&fleet, "restore demo --to latest", "fork it from its archive")?;
     cli(&fleet, "fork demo rescued")?;
-    assert_eq!(Cluster::open(&fleet, "rescued")?.names().await?, ["first", "second", "third"]);
+    assert_eq!(Cluster::open(&fleet, "rescued")?.names().await?, ["first", "second", "third", "very-last"]);
 
     until("the loss to be shown", async || Ok(cli(&fleet, "get demo")?.contains("unavailable"))).await?;
     cli(&fleet, "delete demo --timeout 90s")?;

@@ -140,6 +140,19 @@ fn node_session(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
             reaches_the_node(fleet, through).context(format!("through cell {through}, after {cell}"))?;
         }
     }
+    a_replica_that_leaves_sends_its_node_on(fleet, kubectl)
+}
+
+fn a_replica_that_leaves_sends_its_node_on(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
+    let is_reached = || kubectl.until("exec web -- echo through", "through", Duration::from_secs(30));
+    fleet.roadstead(&["cluster", "resize", "demo", "--replicas", "1"])?;
+    is_reached()?;
+    // Only one of them has it.
+    let leaves = |cell| fleet.roadstead(&["cluster", "move", "demo", "--from", &format!("cell-{cell}")]);
+    (1..=CELLS).find_map(|cell| leaves(cell).ok()).context("the replica was not moved")?;
+    is_reached()?;
+    let log = std::fs::read_to_string(fleet.data().join("logs/node-1.log"))?;
+    ensure!(log.contains("asked to dial elsewhere"), "the tunnel was cut without a word");
     Ok(())
 }
 

@@ -94,6 +94,36 @@ fn a_cell_without_clusters_learns_of_a_new_archive_key() -> Result<()> {
 }
 
 #[test]
+fn history_outlives_the_archive_key_that_it_was_written_under() -> Result<()> {
+    let mut fleet = Fleet::start(Options::default())?;
+    let made = create(&fleet, "early")?;
+    let then = made["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
+    let view = format!("cluster view demo --at {then}");
+    run(&fleet, &view)?;
+    let (key, new) = (fleet.data().join("archive.key"), format!("{}\n", "5a".repeat(32)));
+    fs::write(&key, format!("{new}{}", fs::read_to_string(&key)?))?;
+    run(&fleet, "store rewrap")?;
+    fleet.stop()?;
+    fs::write(&key, new)?;
+    fleet.start_again()?;
+    run(&fleet, &view).map(drop)
+}
+
+#[test]
+fn all_replicas_get_new_data_keys_under_load() -> Result<()> {
+    let fleet = Fleet::start(Options { cells: 3, ..Options::default() })?;
+    let id = demo_id(&fleet)?;
+    let key = |cell| fs::read(fleet.data().join(format!("cells/cell-{cell}/store/checkpoints/{id}.key")));
+    let before = [key(1)?, key(2)?, key(3)?];
+    let written = under_load(&fleet, || run(&fleet, "store rotate-key demo").map(drop))?;
+    for (cell, before) in (1..).zip(before) {
+        let after = key(cell)?;
+        ensure!(after != before && after.len() == before.len(), "cell {cell} has its old key still");
+    }
+    comes_back_with(&fleet, written)
+}
+
+#[test]
 fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Result<()> {
     let mut fleet = Fleet::start(Options::default())?;
     create(&fleet, "before")?;

@@ -232,6 +232,17 @@ mod tests {
     }
 
     #[test]
+    fn images_are_collected_between_two_marks() {
+        let own = json!({ "imageGCHighThresholdPercent": 70, "imageGCLowThresholdPercent": 60 });
+        for (config, disk_gib, free_mib) in
+            [(json!({}), 25, (3840, 5120)), (json!({}), 250, (7680, 10240)), (own, 250, (76800, 102400))]
+        {
+            let (least, enough) = from_value::<MachineConfig>(config).unwrap().image_gc_bytes(disk_gib << 30);
+            assert_eq!((least >> 20, enough >> 20), free_mib, "{disk_gib} GiB");
+        }
+    }
+
+    #[test]
     fn mistakes_in_the_configuration_are_refused() {
         for (config, fine) in [
             (json!(MachineConfig::default()), true),

@@ -225,6 +225,25 @@ async fn local_path_data_outlives_its_pod_and_goes_only_when_unused() {
     assert!(restarted.delete_local_path("data").unwrap() && !folder.exists());
 }
 
+#[tokio::test]
+async fn the_next_pod_of_a_volume_changes_modes_as_its_policy_says() {
+    let (root, cluster) = (tempfile::tempdir().unwrap(), Cluster { greeting: "" });
+    let volumes = Volumes::new(root.path());
+    let set_up = async |policy: Value| {
+        let group = json!({ "fsGroup": nix::unistd::getegid().as_raw(), "fsGroupChangePolicy": policy });
+        let pod = pod(json!({ "persistentVolumeClaim": { "claimName": "data" } }), group);
+        let mounted = volumes.set_up(&pod, &cluster, Timestamp::UNIX_EPOCH).await.unwrap();
+        let folder = mounted.volume("v").unwrap().path.clone();
+        volumes.remove("u1").unwrap();
+        folder
+    };
+    let folder = set_up(Value::Null).await;
+    tempfile::NamedTempFile::new_in(&folder).unwrap().persist(folder.join("table")).unwrap();
+    for (policy, expected) in [(json!("OnRootMismatch"), "table:600="), (Value::Null, "table:660=")] {
+        assert_eq!(listing(&set_up(policy).await), [expected]);
+    }
+}
+
 #[test]
 fn what_a_driver_left_is_never_removed() {
     let root = tempfile::tempdir().unwrap();

@@ -32,7 +32,7 @@ const LONGEST_BACKOFF_ROUNDS: u64 = 256;
 /// and admits one at a time. With catching up, less than the manager waits for an answer.
 const JOIN_PATIENCE: Duration = Duration::from_secs(3);
 const JOIN_RETRY: Duration = Duration::from_millis(50);
-/// For requests that a leaving replica has taken to be answered.
+/// For requests that a leaving replica has taken to be answered, and for its nodes to dial another.
 const LAST_REQUESTS: Duration = Duration::from_millis(500);
 
 /// Tells store and transport which cells a cluster is assigned to.
@@ -142,6 +142,7 @@ async fn remove_replica(cell: &Shared, id: TenantId, generation: i64) -> Result<
         return Ok(());
     }
     if let Some(hosted) = cell.cluster(id) {
+        hosted.tunnels().drain();
         hosted.front.stop.cancel();
         tokio::time::sleep(LAST_REQUESTS).await;
     }

@@ -42,7 +42,8 @@ pub(crate) struct Memberships {
     pub(crate) nudge: Notify,
     /// Changes that have a task, and since when.
     running: Mutex<HashMap<TenantId, Instant>>,
-    away_since: Mutex<HashMap<CellId, Instant>>,
+    /// By the monotonic clock.
+    away_since: Mutex<HashMap<CellId, Duration>>,
 }
 
 pub(crate) async fn run(state: Arc<State>) {
@@ -126,13 +127,13 @@ pub(crate) async fn stuck(state: &State, cell: CellId) -> Result<Vec<String>, Db
 
 /// The cells as the planner sees them.
 pub(crate) fn fleet(state: &State, cells: &[CellRow]) -> Fleet {
-    let mut away_since = state.memberships.away_since.lock();
+    let (mut away_since, now) = (state.memberships.away_since.lock(), state.clock.monotonic());
     let seen = |row: &CellRow| {
         let reachable = state.observed.is_reachable(row.id);
         if reachable {
             away_since.remove(&row.id);
         }
-        let dead = !reachable && away_since.entry(row.id).or_insert_with(Instant::now).elapsed() > DEAD_AFTER;
+        let dead = !reachable && now.saturating_sub(*away_since.entry(row.id).or_insert(now)) > DEAD_AFTER;
         let evacuating = dead || row.state != CellState::Active;
         (
             row.id,

@@ -47,3 +47,15 @@ pub(super) async fn one_change_at_a_time_until_it_ends_or_is_taken_back(harness:
     assert!(db.recovered(&after, cluster.cells[0], 1, harness.now()).await.unwrap());
     assert_eq!(now().await.epoch, 1);
 }
+
+pub(super) async fn a_cell_that_stays_away_is_evacuated(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    harness.cluster(red.id, "demo").await;
+    crate::observe::look(state).await;
+    let cells = state.db.cells().await.unwrap();
+    for (seconds, evacuating) in [(0, false), (590, false), (20, true)] {
+        harness.wait(seconds);
+        let seen = crate::membership::fleet(state, &cells);
+        assert_eq!(seen[&cells[0].id].evacuating, evacuating, "{seconds} s later");
+    }
+}

@@ -88,6 +88,7 @@ suite!(
     lifecycle::a_cluster_is_changed_in_place_and_ends_in_a_receipt,
     lifecycle::a_creation_that_fails_says_why_and_deletes_nothing_that_was_ready,
     membership::one_change_at_a_time_until_it_ends_or_is_taken_back,
+    membership::a_cell_that_stays_away_is_evacuated,
 );
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -291,6 +291,14 @@ mod tests {
         check(key("m", "k"), Ok(&[("A", "v")]));
         check(key("m", "z"), Err("couldn't find key z in ConfigMap blue/m"));
         check(key("none", "k"), Err("configmap \"none\" not found"));
+        let secret = |name: &str, key: &str, optional: bool| {
+            let from = json!({ "secretKeyRef": { "name": name, "key": key, "optional": optional } });
+            json!({ "env": [{ "name": "A", "valueFrom": from }] })
+        };
+        check(secret("s", "p", false), Ok(&[("A", "secret")]));
+        check(secret("s", "z", false), Err("couldn't find key z in Secret blue/s"));
+        check(secret("none", "p", false), Err("secret \"none\" not found"));
+        check(secret("s", "z", true), Ok(&[]));
         check(
             json!({ "env": [{ "name": "A", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } }] }),
             Ok(&[("A", "10.244.0.9")]),

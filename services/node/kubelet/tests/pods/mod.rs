@@ -25,6 +25,7 @@ fn pods_get_what_they_ask_for() {
             lifecycle::a_running_pod_follows_its_spec(node).boxed_local(),
             lifecycle::static_pods_follow_their_files(node).boxed_local(),
             probes::every_kind_of_probe_says_yes_and_no(node).boxed_local(),
+            probes::a_probe_waits_its_delay_and_counts_its_successes(node).boxed_local(),
             probes::the_unhealthy_are_restarted(node).boxed_local(),
             security::a_restricted_pod_is_held_to_its_context(node).boxed_local(),
             security::a_privileged_pod_has_the_machine(node).boxed_local(),

@@ -54,6 +54,18 @@ pub async fn every_kind_of_probe_says_yes_and_no(node: &Node) {
     node.begin_deletion("probed", 0).await;
 }
 
+pub async fn a_probe_waits_its_delay_and_counts_its_successes(node: &Node) {
+    let uptime = "$(cut -d. -f1 /proc/uptime)";
+    let exec = json!({ "command": command(&format!("note {uptime}")) });
+    let probe = json!({ "exec": exec, "initialDelaySeconds": 8, "periodSeconds": 1, "successThreshold": 3, "timeoutSeconds": 10 });
+    let main = container("main", &format!("note {uptime}; {IDLE}"), json!({ "readinessProbe": probe }));
+    node.run("delayed", json!({ "containers": [main] })).await;
+    let at_s: Vec<u64> = node.journal("delayed").split(' ').map(|word| word.parse().unwrap()).collect();
+    // Half of the delay: on a busy machine the shell is late with its first word.
+    assert!(at_s.len() > 3 && at_s[1] >= at_s[0] + 4, "{at_s:?}");
+    node.begin_deletion("delayed", 0).await;
+}
+
 pub async fn the_unhealthy_are_restarted(node: &Node) {
     let nobody = json!({ "tcpSocket": { "port": 1 }, "periodSeconds": 1, "failureThreshold": 2, "terminationGracePeriodSeconds": 1 });
     let containers = [
