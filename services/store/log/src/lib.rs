@@ -24,6 +24,7 @@ mod queue;
 mod recover;
 mod reserve;
 mod segment;
+mod watermark;
 mod writer;
 
 pub use error::{Failure, LogError};

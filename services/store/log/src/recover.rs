@@ -1,7 +1,8 @@
 //! Reading the whole log at open.
 //!
 //! Segments are replayed in order into an index. A bad frame in the last segment, with nothing after it
-//! that proves it had been synced, is the torn tail of a batch nobody was told about: the log ends there.
+//! and no `watermark` to prove that it had been synced, is the torn tail of a batch nobody was told about: the log
+//! ends there.
 //! Anywhere else it is damage to acknowledged data, of single groups (`damage`) or of the whole log, and is named
 //! instead of guessed at. Nothing is written here.
 
@@ -15,6 +16,7 @@ use crate::files::Files;
 use crate::frame::{self, GroupId, Kind};
 use crate::index::{Group, Index, Note, Place, Position, Slot};
 use crate::segment::{self, Segment};
+use crate::watermark::Watermark;
 use crate::{LogConfig, LogError};
 
 pub(crate) struct Recovered {
@@ -42,13 +44,14 @@ pub(crate) fn recover(files: &dyn Files, config: LogConfig) -> Result<Recovered,
     let names = files.list().map_err(list_error)?;
     let mut numbers: Vec<u32> = names.iter().filter_map(|name| segment::number_of(name)).collect();
     numbers.sort_unstable();
-    for pair in numbers.windows(2) {
-        if pair[0] + 1 != pair[1] {
-            let path = files.path(&segment::name(pair[0] + 1));
-            return Err(LogError::Corrupt { path, offset: 0, reason: "the segment is missing".into() });
-        }
+    let watermark = Watermark::read(files);
+    let before_a_gap = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]).map(|pair| &pair[0]);
+    let last_too_soon = numbers.last().filter(|last| watermark.is_some_and(|mark| mark.segment > **last));
+    if let Some(number) = before_a_gap.or(last_too_soon) {
+        let path = files.path(&segment::name(number + 1));
+        return Err(LogError::Corrupt { path, offset: 0, reason: "the segment is missing".into() });
     }
-    let mut replay = Replay::default();
+    let mut replay = Replay { watermark, ..Replay::default() };
     let mut tail = None;
     let mut bytes = vec![0; config.segment_bytes as usize];
     for (place, number) in numbers.iter().enumerate() {
@@ -84,6 +87,7 @@ pub(crate) fn recover(files: &dyn Files, config: LogConfig) -> Result<Recovered,
 
 #[derive(Default)]
 struct Replay {
+    watermark: Option<Watermark>,
     index: Index,
     groups: HashMap<GroupId, Draft>,
     /// Groups that a good frame names, removed ones too.
@@ -156,12 +160,16 @@ impl Replay {
             self.newest_batch = self.newest_batch.max(header.batch);
             header.batch_start as usize > at
         };
-        if last && !frame::scan(rest, segment.seed).any(synced) {
+        let is_followed = !last || frame::scan(rest, segment.seed).any(synced);
+        let vouched_for = self.watermark.map_or(0, |mark| mark.within(segment)).saturating_sub(at);
+        if !is_followed && vouched_for == 0 {
             return Ok(None);
         }
-        let gap = frame::scan(rest, segment.seed).next().map_or(0, |(offset, _)| offset);
+        let next_frame = frame::scan(rest, segment.seed).next().map(|(offset, _)| offset);
+        let to_watermark = Some(vouched_for).filter(|bytes| (1..=rest.len()).contains(bytes));
+        let gap = next_frame.into_iter().chain(to_watermark).min().unwrap_or(0);
         let Some(owners) = damage::owners(&rest[..gap]) else {
-            let proof = if last { "later frames say that it was synced" } else { "later segments exist" };
+            let proof = if last { "it is known to have been synced" } else { "later segments exist" };
             return Err(LogError::Corrupt {
                 path,
                 offset: at as u64,

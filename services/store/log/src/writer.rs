@@ -20,6 +20,7 @@ use crate::log::{Done, Draft, Shared, State, Work, read_entry};
 use crate::queue::BATCH_BYTES;
 use crate::recover::Tail;
 use crate::segment::{self, Segment, Spare};
+use crate::watermark::{Watermark, WatermarkFile};
 use crate::{Failure, LogError};
 
 /// From one batch to the next, at least, while several groups write. A quick disk would otherwise sync for nearly
@@ -35,6 +36,7 @@ const END_SIZE: usize = frame::size_of(0);
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     files: Arc<dyn Files>,
+    watermark: WatermarkFile,
     active: Option<Active>,
     spare: Option<Spare>,
     /// Whether a file is put aside to become the next spare.
@@ -71,6 +73,7 @@ impl Writer {
         }
         let mut writer = Writer {
             shared,
+            watermark: WatermarkFile::open(&*files),
             files,
             active: None,
             spare: None,
@@ -86,11 +89,14 @@ impl Writer {
         if let Some(tail) = tail {
             make_durable(&*writer.files, &tail)
                 .map_err(|error| LogError::io("sync", &tail.segment.path, error))?;
+            writer.watermark.raise(&tail.segment, tail.offset);
             writer.next_number = tail.segment.number + 1;
             writer.next_batch = tail.next_batch;
             if !tail.sealed {
                 writer.active = Some(Active { segment: tail.segment, offset: tail.offset });
             }
+        } else if Watermark::read(&*writer.files).is_some() {
+            writer.watermark.clear().map_err(|error| LogError::io("begin", writer.files.path(""), error))?;
         }
         if writer.active.is_none() {
             writer.find_spare();
@@ -108,6 +114,7 @@ impl Writer {
             }
             self.find_spare();
         }
+        self.watermark.sync();
         // Whoever is still in the queue came too late.
         let mut state = self.shared.state.lock();
         state.closing = true;
@@ -239,6 +246,7 @@ impl Writer {
         }
         self.shared.pace.before_sync().await;
         active.segment.file.sync().map_err(failure)?;
+        self.watermark.raise(&active.segment, active.offset + self.buffer.len() as u32);
         let mut state = self.shared.state.lock();
         state.stats.syncs += 1;
         state.stats.frames += std::mem::take(&mut self.frames);

@@ -168,9 +168,15 @@ fn damage_before_the_tail_is_an_error_that_names_the_place() {
             other => panic!("byte {offset} of {}: {:?}", names[file], other.err()),
         }
     }
-    let missing = files.crash(Crash::Kept);
-    missing.remove(&names[1]).expect("removed");
-    assert!(matches!(Log::open(Arc::new(missing), CONFIG), Err(LogError::Corrupt { .. })));
+    for name in [&names[1], &names[names.len() - 1]] {
+        let missing = files.crash(Crash::Kept);
+        missing.remove(name).expect("removed");
+        assert!(matches!(Log::open(Arc::new(missing), CONFIG), Err(LogError::Corrupt { .. })), "{name}");
+    }
+    // Without any segment it is a new log, whatever is left of the old one.
+    names.iter().for_each(|name| files.remove(name).expect("removed"));
+    let _new = open(&files);
+    assert_eq!(show(&open(&files.crash(Crash::Lost)), group(1)), "||");
 }
 
 const FIRST: &str = "0000000001.segment";
@@ -201,6 +207,33 @@ fn a_flipped_bit_is_its_groups_alone_unless_it_hides_whose_it_is() {
             log.state(group(1))
         });
         assert!(matches!(state, Err(LogError::Corrupt { offset: 192, .. })), "bit {bit}: {state:?}");
+    }
+}
+
+#[test]
+fn damage_to_the_acknowledged_end_does_not_pass_for_a_torn_tail() {
+    let (closed, running) = (two_groups(), MemoryFiles::new());
+    let log = open(&running);
+    for (number, index) in [(1, 0), (2, 0), (1, 1), (2, 1), (2, 2)] {
+        commit(&log, group(number), vec![entry(1, index, b"8 bytes.")]).expect("durable");
+    }
+    // A power cut after a clean stop, and a process that is killed.
+    for (files, crash) in [(closed, Crash::Lost), (running, Crash::Kept)] {
+        let flipped = files.crash(crash);
+        flipped.corrupt(FIRST, |bytes| bytes[380] ^= 1);
+        for index in 2..4 {
+            let log = open(&flipped);
+            let state = log.state(group(2));
+            assert!(matches!(state, Err(LogError::Corrupt { offset: 320, .. })), "{state:?}");
+            commit(&log, group(1), vec![entry(1, index, b"goes on")]).expect("the neighbour is whole");
+            log.close();
+        }
+        let wiped = files.crash(crash);
+        wiped.corrupt(FIRST, |bytes| bytes[256..].fill(0));
+        let refused = Log::open(Arc::new(wiped.clone()), CONFIG).map(drop);
+        assert!(matches!(refused, Err(LogError::Corrupt { offset: 256, .. })), "{refused:?}");
+        wiped.remove("synced").expect("an operator accepts the loss");
+        assert_eq!(show(&open(&wiped), group(2)), "|1.0=8 bytes.|");
     }
 }
 
