@@ -63,6 +63,9 @@ fn a_deployment_rolls_out(kubectl: &Kubectl) -> Result<()> {
 
 fn a_pod_reaches_the_service_by_name(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("expose deployment web --port=80 --target-port=8080")?;
+    // Without its time, as upstream's suite writes one. Nodes must go on reading Services.
+    let condition = r#"{"status":{"conditions":[{"type":"Odd","status":"True","reason":"E2E"}]}}"#;
+    kubectl.ok(&format!("patch service web --subresource=status --type=merge -p {condition}"))?;
     kubectl.until("get endpointslices -l kubernetes.io/service-name=web", "10.244.", SOON)?;
     let words: Vec<&str> =
         "run probe --rm -i --restart=Never --image=roadstead.local/demo:1 -- wget -qO- http://web"
@@ -381,6 +384,7 @@ fn pods_survive_a_restart(fleet: &mut Fleet) -> Result<()> {
     let last = format!("get pod {web} -o jsonpath={{.status.containerStatuses[0].lastState.terminated}}");
     ensure!(kubectl.ok(&last)?.contains("exitCode"), "the last state is forgotten");
     kubectl.ok(&format!("logs {web} --previous"))?;
+    kubectl.until(&format!("exec {web} -- wget -qO- -T2 http://web"), "web-", SOON)?;
     kubectl.ok("delete pod once --wait=false")?;
     kubectl.ok("delete deployment/web service/web")?;
     Ok(())

@@ -11,7 +11,7 @@ use api_placement::{NodeInfo, PodInfo, admits};
 use async_trait::async_trait;
 use base_clock::SharedClock;
 use base_net::tasks::Tasks;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{
@@ -25,6 +25,8 @@ use kube::{Api, Client};
 use node_volumes::{Sources, Token, TokenWanted};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use crate::Lenient;
 
 /// How long an answer is taken for current.
 const FRESH: Duration = Duration::from_secs(3);
@@ -55,8 +57,8 @@ impl Cluster {
         tasks: &Tasks,
     ) -> Arc<Cluster> {
         let (services, writer) = reflector::store();
-        let watch = watcher(Api::<Service>::all(client.clone()), watcher::Config::default());
-        let watch = watch.default_backoff().reflect(writer);
+        let watch = watcher(Api::<Lenient<Service>>::all(client.clone()), watcher::Config::default());
+        let watch = watch.map_ok(Lenient::unwrap_event).default_backoff().reflect(writer);
         tasks.spawn(async move {
             let mut watch = std::pin::pin!(watch);
             while let Some(event) = watch.next().await {

@@ -22,6 +22,7 @@ mod eviction;
 mod gc;
 mod hardware;
 mod images;
+mod lenient;
 mod lifecycle;
 mod logs;
 mod machine;
@@ -52,6 +53,7 @@ use node_volumes::Volumes;
 use tokio::sync::{Semaphore, watch};
 
 pub use config::{Capacity, Config, KUBELET_VERSION, OnAddresses, PodSettings, Serving, SwapBehavior};
+pub use lenient::Lenient;
 pub use machine::MachineConfig;
 pub use resources::cgroups::Cgroups;
 pub use server::ServerError;

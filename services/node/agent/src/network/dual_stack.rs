@@ -10,6 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::Api;
 use kube::api::ListParams;
+use node_kubelet::Lenient;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -67,11 +68,11 @@ async fn is_dual_stack<F: Future<Output = Option<bool>>>(file: &Path, mut ask: i
     dual_stack
 }
 
-async fn has_two_families(api: &Api<ServiceCIDR>) -> Option<bool> {
+async fn has_two_families(api: &Api<Lenient<ServiceCIDR>>) -> Option<bool> {
     // kube-proxy may list them, but not get one.
     let default = ListParams::default().fields("metadata.name=kubernetes");
     let listed = api.list(&default).await.ok()?;
-    listed.into_iter().find_map(|one| one.spec?.cidrs).map(|cidrs| cidrs.len() > 1)
+    listed.into_iter().find_map(|one| one.0.spec?.cidrs).map(|cidrs| cidrs.len() > 1)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::{Api, ResourceExt};
 use node_dns::Settings;
+use node_kubelet::Lenient;
 use tracing::warn;
 
 use super::watch::{Heard, Key, follow};
@@ -14,8 +15,8 @@ use super::{Network, policies};
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 pub async fn services(Network { config, reader, proxy, dns, .. }: Network) {
-    follow::<Service>(reader.either(Api::all), None, |heard| match heard {
-        Heard::Is(_, service) => {
+    follow::<Lenient<Service>>(reader.either(Api::all), None, |heard| match heard {
+        Heard::Is(_, Lenient(service)) => {
             if config.network.services {
                 proxy.service(service);
             }
