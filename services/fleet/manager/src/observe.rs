@@ -144,7 +144,8 @@ pub(crate) async fn look(state: &State) {
     for (cell, health) in cells.iter().zip(answers) {
         fleet.cells.insert(cell.id, health.is_some());
         let Some(health) = health else {
-            if state.observed.is_reachable(cell.id) {
+            let has_answered = state.observed.0.read().cells.get(&cell.id) == Some(&true);
+            if has_answered && !state.tasks.stopping().is_cancelled() {
                 tracing::warn!(cell = %cell.name, "the cell does not answer");
             }
             state.temperatures.forget(cell.id);

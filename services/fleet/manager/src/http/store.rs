@@ -6,7 +6,7 @@ use fleet_model::store::{KeysRewrapped, KeysRotated, QuotaUse, RewrapKeys, Store
 use fleet_model::{Cluster, Problem};
 use fleet_rpc::{RewrapKeysRequest, RotateDataKeyRequest, StoreRequest};
 use futures::future::join_all;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::access::InCluster;
 use super::body::{Body, BodyOrDefault};
@@ -53,7 +53,13 @@ pub(super) async fn rotate_key(state: Shared, at: InCluster) -> Answer<Json<Keys
         rotations.push(async move { client.rotate_data_key(request).await });
     }
     for (answer, cell) in join_all(rotations).await.into_iter().zip(&cells) {
-        answer.map_err(|status| in_its_words(cell, &status))?;
+        answer.map_err(|status| match status.code() {
+            Code::NotFound => Failure::Unavailable(format!(
+                "{} has no replica of the cluster at the moment: it is being added, moved or removed",
+                cell.name
+            )),
+            _ => in_its_words(cell, &status),
+        })?;
     }
     Ok(Json(KeysRotated { replicas: cells.len() }))
 }
