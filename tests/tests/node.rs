@@ -384,7 +384,7 @@ fn pods_survive_a_restart(fleet: &mut Fleet) -> Result<()> {
     let last = format!("get pod {web} -o jsonpath={{.status.containerStatuses[0].lastState.terminated}}");
     ensure!(kubectl.ok(&last)?.contains("exitCode"), "the last state is forgotten");
     kubectl.ok(&format!("logs {web} --previous"))?;
-    kubectl.until(&format!("exec {web} -- wget -qO- -T2 http://web"), "web-", SOON)?;
+    kubectl.until(&format!("exec {web} -- timeout 5 wget -qO- http://web"), "web-", SOON)?;
     kubectl.ok("delete pod once --wait=false")?;
     kubectl.ok("delete deployment/web service/web")?;
     Ok(())

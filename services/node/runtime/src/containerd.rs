@@ -133,6 +133,9 @@ impl Containerd {
         importer.import_new().await;
         let importing = stop.clone().run_until_cancelled_owned(importer.run());
         tasks.spawn(async move { importing.await.unwrap_or_default() });
+        let sweeping =
+            stop.clone().run_until_cancelled_owned(crate::sweep::end_stray_shims(config.socket.clone()));
+        tasks.spawn(async move { sweeping.await.unwrap_or_default() });
         Ok(Containerd { socket: config.socket, stop, ended })
     }
 

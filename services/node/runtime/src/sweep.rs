@@ -1,14 +1,21 @@
 //! Cleans up behind a node that was killed.
 //!
 //! containerd, shims and containers live on when the agent is killed. [`sweep`] finds them by the socket they
-//! serve or report to, ends them by their ids, and undoes the mounts under the node's folders.
+//! serve or report to, ends them by their ids, and undoes the mounts under the node's folders. While the node runs,
+//! [`end_stray_shims`] does so for shims that containerd has lost.
 
+use std::collections::HashMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+
+use crate::Cri;
+
+/// Between two looks for stray shims. One must be seen twice: a sandbox that is being made is in no list either.
+const STRAY_LOOK: Duration = Duration::from_secs(15);
 
 /// How long a killed containerd may take to be gone.
 const GONE_WITHIN: Duration = Duration::from_secs(5);
@@ -20,7 +27,7 @@ pub async fn sweep(socket: &Path, folders: &[&Path]) -> io::Result<usize> {
     // It would clean up after the shims at the same time as we do.
     let mut ended = end_daemons(socket).await?;
     // A container's processes are children of its shim; with the shim gone they are nobody's, so they go first.
-    for shim in shims_of(socket)? {
+    for (shim, _) in shims_of(socket)? {
         for child in children_of(shim)? {
             ended += usize::from(kill(child, Signal::SIGKILL).is_ok());
         }
@@ -34,6 +41,30 @@ pub async fn sweep(socket: &Path, folders: &[&Path]) -> io::Result<usize> {
         unmount_below(folder)?;
     }
     Ok(ended)
+}
+
+/// Ends shims that have no sandbox and no process, for ever. containerd 1.6 leaves one behind when a sandbox's creation
+/// is cut off just after its shim has started.
+pub(crate) async fn end_stray_shims(socket: PathBuf) {
+    let Ok(cri) = Cri::connect(&socket) else { return };
+    let mut suspects = Vec::new();
+    loop {
+        tokio::time::sleep(STRAY_LOOK).await;
+        let Ok(sandboxes) = cri.list_pod_sandboxes(HashMap::new()).await else { continue };
+        let strays = stray_shims(&socket, |id| sandboxes.iter().any(|one| one.id == id)).unwrap_or_default();
+        for (shim, sandbox) in strays.iter().filter(|stray| suspects.contains(*stray)) {
+            let ended = kill(*shim, Signal::SIGKILL).is_ok();
+            tracing::info!(pid = %shim, sandbox, ended, "a shim has outlived its sandbox");
+        }
+        suspects = strays;
+    }
+}
+
+fn stray_shims(socket: &Path, is_sandbox: impl Fn(&str) -> bool) -> io::Result<Vec<(Pid, String)>> {
+    let mut shims = shims_of(socket)?;
+    shims
+        .retain(|(shim, id)| !is_sandbox(id) && children_of(*shim).is_ok_and(|children| children.is_empty()));
+    Ok(shims)
 }
 
 /// Ends containerds that serve `socket`; containers live on. Waits until they are gone, since one that is left
@@ -109,16 +140,17 @@ fn serves(configuration: &str, socket: &Path) -> bool {
     configuration.lines().any(|have| have.trim() == line)
 }
 
-fn shims_of(socket: &Path) -> io::Result<Vec<Pid>> {
+/// Each with the id that it was started for, which is its sandbox's.
+fn shims_of(socket: &Path) -> io::Result<Vec<(Pid, String)>> {
     let address = socket.display().to_string();
     let mut shims = Vec::new();
     for pid in processes()? {
         let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
         let is_shim = arguments.first().is_some_and(|name| name.ends_with(b"containerd-shim-runc-v2"));
-        if is_shim && arguments.windows(2).any(|pair| pair[0] == b"-address" && pair[1] == address.as_bytes())
-        {
-            shims.push(pid);
+        let after = |flag: &[u8]| arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
+        if is_shim && after(b"-address") == Some(address.as_bytes()) {
+            shims.push((pid, String::from_utf8_lossy(after(b"-id").unwrap_or_default()).into_owned()));
         }
     }
     Ok(shims)
@@ -170,6 +202,31 @@ mod tests {
         assert!(serves(text, Path::new("/run/n1/c.sock")));
         assert!(!serves(text, Path::new("/run/n1/c")));
         assert!(!serves("", Path::new("/run/n1/c.sock")));
+    }
+
+    #[test]
+    fn a_shim_is_stray_without_sandbox_and_process() {
+        use std::io::Read;
+        use std::os::unix::process::CommandExt;
+        use std::process::{Command, Stdio};
+        let socket = format!("/run/{}.sock", std::process::id());
+        let (idle, busy) = ("echo; read end", "/bin/sh -c 'echo; read end'; true");
+        let rows = [
+            ("lost", idle, &*socket),
+            ("known", idle, &socket),
+            ("busy", busy, &socket),
+            ("other", idle, "/x"),
+        ];
+        let mut shims = rows.map(|(id, script, address)| {
+            let mut shim = Command::new("/bin/sh");
+            shim.arg0("containerd-shim-runc-v2").args(["-c", script, "sh", "-id", id, "-address", address]);
+            let mut shim = shim.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            shim.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            shim
+        });
+        let strays = stray_shims(Path::new(&socket), |id| id == "known").unwrap();
+        shims.iter_mut().for_each(|shim| drop(shim.wait()));
+        assert_eq!(strays.into_iter().map(|(_, id)| id).collect::<Vec<_>>(), ["lost"]);
     }
 
     #[test]
