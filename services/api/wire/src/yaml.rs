@@ -288,4 +288,27 @@ mod tests {
             assert!(yaml.starts_with(['"', '\'']), "{word}: {yaml}");
         }
     }
+
+    #[test]
+    fn depth_limit_counts_expanded_aliases() {
+        // Each anchor holds `levels` nested collections around an alias of the previous anchor.
+        let chain = |anchors: usize, levels: usize, (open, close): (&str, &str), innermost: &str| {
+            let mut text = "k0: &a0 {x: 1}\n".to_owned();
+            for number in 1..=anchors {
+                let alias = innermost.replace("ALIAS", &format!("*a{}", number - 1));
+                let (open, close) = (open.repeat(levels), close.repeat(levels));
+                text += &format!("k{number}: &a{number} {{a: {open}{alias}{close}}}\n");
+            }
+            read(text.as_bytes()).map(drop).map_err(|error| error.to_string())
+        };
+        for collection in [("{a: ", "}"), ("[", "]")] {
+            for innermost in ["ALIAS", "{<<: ALIAS}", "{<<: [ALIAS]}"] {
+                assert_eq!(chain(3, 30, collection, innermost), Ok(()), "{innermost}");
+                for (anchors, levels) in [(2, 60), (55, 110)] {
+                    let error = chain(anchors, levels, collection, innermost).unwrap_err();
+                    assert!(error.contains("exceeded max depth"), "{innermost}: {error}");
+                }
+            }
+        }
+    }
 }

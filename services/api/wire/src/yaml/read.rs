@@ -50,6 +50,7 @@ fn document(text: &str, dash: &mut Option<usize>) -> Result<Reading, YamlError> 
         text,
         events: Parser::new_from_str_with_options(text, options),
         depth: 0,
+        max_depth_reached: 0,
         anchors: HashMap::new(),
         total: Size::default(),
         repeated: Size::default(),
@@ -97,6 +98,8 @@ struct Anchored {
     /// `None` while its own value is being read.
     value: Option<Value>,
     size: Size,
+    /// Number of nested collections in the value, with its own aliases expanded.
+    height: usize,
     /// Where the members of a mapping are, for those that merge it.
     lines: Vec<(String, usize)>,
 }
@@ -105,6 +108,8 @@ struct Reader<'a> {
     text: &'a str,
     events: Parser<'a, StrInput<'a>>,
     depth: usize,
+    /// The greatest depth reached inside the current node, with aliases expanded.
+    max_depth_reached: usize,
     anchors: HashMap<usize, Anchored>,
     total: Size,
     /// The part of `total` that came from aliases.
@@ -150,6 +155,7 @@ impl<'a> Reader<'a> {
     fn node(&mut self, event: Event<'a>, line: usize) -> Result<Value, YamlError> {
         self.total.nodes += 1;
         let before = self.total;
+        let reached_before = std::mem::replace(&mut self.max_depth_reached, self.depth);
         let (value, anchor, lines) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 self.total.bytes += text.len();
@@ -174,12 +180,14 @@ impl<'a> Reader<'a> {
                 self.members(&mut members)?;
                 (Value::Object(members.values), anchor, members.lines)
             }
-            Event::Alias(id) => return self.repeat(id),
+            Event::Alias(id) => (self.repeat(id)?, 0, Vec::new()),
             Event::UnresolvedAlias(name) => {
                 return Err(YamlError::Yaml(format!("unknown anchor '{name}' referenced")));
             }
             _ => return Err(YamlError::Yaml(format!("line {line}: unexpected content"))),
         };
+        let height = self.max_depth_reached - self.depth;
+        self.max_depth_reached = self.max_depth_reached.max(reached_before);
         if anchor != 0 {
             let size =
                 Size { nodes: self.total.nodes - before.nodes + 1, bytes: self.total.bytes - before.bytes };
@@ -187,7 +195,7 @@ impl<'a> Reader<'a> {
             if self.kept.nodes > MAX_KEPT_NODES || self.kept.bytes > MAX_REPEATED_BYTES {
                 return Err(excessive());
             }
-            self.anchors.insert(anchor, Anchored { value: Some(value.clone()), size, lines });
+            self.anchors.insert(anchor, Anchored { value: Some(value.clone()), size, height, lines });
         }
         Ok(value)
     }
@@ -195,14 +203,20 @@ impl<'a> Reader<'a> {
     /// An alias within the value that it stands for finds that there is none yet.
     fn begin(&mut self, anchor: usize) {
         if anchor != 0 {
-            let unfinished = Anchored { value: None, size: Size::default(), lines: Vec::new() };
+            let unfinished = Anchored { value: None, size: Size::default(), height: 0, lines: Vec::new() };
             self.anchors.insert(anchor, unfinished);
         }
     }
 
     fn enter(&mut self) -> Result<(), YamlError> {
         self.depth += 1;
-        if self.depth > MAX_DEPTH {
+        self.record_depth(self.depth)
+    }
+
+    /// Fails if the decoded value would be nested too deeply. Later stages walk it recursively.
+    fn record_depth(&mut self, depth: usize) -> Result<(), YamlError> {
+        self.max_depth_reached = self.max_depth_reached.max(depth);
+        if depth > MAX_DEPTH {
             return Err(YamlError::Yaml("exceeded max depth".to_owned()));
         }
         Ok(())
@@ -310,6 +324,7 @@ impl<'a> Reader<'a> {
     }
 
     fn repeat(&mut self, id: usize) -> Result<Value, YamlError> {
+        self.record_depth(self.depth + self.anchors.get(&id).map_or(0, |anchored| anchored.height))?;
         let anchored = self.anchors.get(&id);
         let Some((value, size)) = anchored.and_then(|one| Some((one.value.as_ref()?, one.size))) else {
             return Err(YamlError::Yaml(format!("anchor '{}' value contains itself", self.alias)));
