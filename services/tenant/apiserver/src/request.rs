@@ -29,6 +29,9 @@ pub struct ResourcePath {
     /// Empty for the object itself.
     pub subresource: String,
     pub namespace: String,
+    /// True if the resource follows a `/namespaces/<namespace>/` prefix. False for `/namespaces/<name>`, where
+    /// `namespace` is the Namespace's own name.
+    pub inside_namespace: bool,
     pub name: String,
     /// True when `name` was a path segment, false when a field selector pinned it down.
     pub named_in_path: bool,
@@ -79,9 +82,11 @@ impl RequestInfo {
             at += 1;
         }
         let mut namespace = String::new();
+        let mut inside_namespace = false;
         if is(at, "namespaces") && raw.len() > at + 1 {
             namespace = decode(raw[at + 1]).into_owned();
             if raw.len() > at + 2 && !NAMESPACE_SUBRESOURCES.iter().any(|own| is(at + 2, own)) {
+                inside_namespace = true;
                 at += 2;
             }
         }
@@ -96,6 +101,7 @@ impl RequestInfo {
             named_in_path: parts.len() > 1,
             subresource: segment(2),
             namespace,
+            inside_namespace,
             rest: None,
         };
         if parts.len() > 3 {

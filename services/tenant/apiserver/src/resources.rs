@@ -267,7 +267,9 @@ fn check_place(resource: &ResourceInfo, at: &ResourcePath, verb: &str) -> Result
         return Err(Status::no_route());
     }
     if !resource.namespaced {
-        let own = resource.gvr.resource == "namespaces" && resource.gvr.group.is_empty();
+        // The request was authorized in `at.namespace`, so it may only act on that Namespace (CVE-2019-11247).
+        let own =
+            resource.gvr.resource == "namespaces" && resource.gvr.group.is_empty() && !at.inside_namespace;
         return if at.namespace.is_empty() || own { Ok(()) } else { Err(Status::no_route()) };
     }
     if !at.namespace.is_empty() {
@@ -421,6 +423,31 @@ mod tests {
             let got = check_place(kinds().find("", "v1", &path.resource).unwrap(), &path, verb)
                 .map_or_else(|status| status.code, |()| 200);
             assert_eq!(got, wanted, "{path:?} {verb}");
+        }
+    }
+
+    #[test]
+    fn cluster_scoped_resources_are_not_served_inside_a_namespace() {
+        for (method, path, expected) in [
+            (Method::GET, "/api/v1/namespaces", 200),
+            (Method::DELETE, "/api/v1/namespaces/mine", 200),
+            (Method::PUT, "/api/v1/namespaces/mine/finalize", 200),
+            (Method::GET, "/api/v1/watch/namespaces/mine", 200),
+            (Method::GET, "/api/v1/namespaces/mine/namespaces", 404),
+            (Method::POST, "/api/v1/namespaces/mine/namespaces", 404),
+            (Method::DELETE, "/api/v1/namespaces/mine/namespaces/other", 404),
+            (Method::DELETE, "/api/v1/namespaces/mine/%6eamespaces/other", 404),
+            (Method::GET, "/api/v1/namespaces/mine/namespaces/mine", 404),
+            (Method::PUT, "/api/v1/namespaces/mine/namespaces/other/finalize", 404),
+            (Method::GET, "/api/v1/watch/namespaces/mine/namespaces", 404),
+            (Method::GET, "/api/v1/namespaces/mine/nodes/n1", 404),
+        ] {
+            let info = crate::request::RequestInfo::parse(&method, path, &Default::default());
+            let target = info.resource.unwrap();
+            let resource = kinds().find("", "v1", &target.resource).unwrap();
+            let actual =
+                check_place(resource, &target, &info.verb).map_or_else(|status| status.code, |()| 200);
+            assert_eq!(actual, expected, "{method} {path}");
         }
     }
 }
