@@ -262,6 +262,10 @@ fn decode(encoded: &str) -> Result<Value, String> {
     let bytes = unpacked(encoded).map_err(|why| format!("failed to call webhook: {why}"))?;
     let undecodable = |cause: String| format!("received undecodable patch in webhook response: {cause}");
     let operations: Value = serde_json::from_slice(&bytes).map_err(|cause| undecodable(cause.to_string()))?;
+    // Go encodes a nil slice as `null`. Webhooks built on knative.dev/pkg send that when they change nothing.
+    if operations.is_null() {
+        return Ok(Value::Array(Vec::new()));
+    }
     if !operations.is_array() {
         let why = "json: cannot unmarshal object into Go value of type jsonpatch.Patch";
         return Err(undecodable(why.to_owned()));
@@ -381,6 +385,7 @@ mod tests {
             (false, ok(json!({})), "yes"),
             (true, ok(json!({"patch": patch, "patchType": "JSONPatch"})), "yes, with a patch"),
             (true, ok(json!({"patch": base64("[]"), "patchType": "JSONPatch"})), "yes"),
+            (true, ok(json!({"patch": base64("null"), "patchType": "JSONPatch"})), "yes"),
             (
                 true,
                 ok(json!({"patch": patch})),
