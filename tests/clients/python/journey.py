@@ -344,14 +344,14 @@ def leader_election(api):
 
 
 def execute(core, pod):
-    def run(command, **kwargs):
+    def run(command, stdin=False, **kwargs):
         return stream(
             core.connect_get_namespaced_pod_exec,
             pod,
             "default",
             command=command,
             stderr=True,
-            stdin=False,
+            stdin=stdin,
             stdout=True,
             tty=False,
             **kwargs,
@@ -362,6 +362,12 @@ def execute(core, pod):
     session = run(["sh", "-c", "echo out; echo err >&2; exit 3"], _preload_content=False)
     session.run_forever(timeout=20)
     equal((session.read_stdout(), session.read_stderr(), session.returncode), ("out\n", "err\n", 3))
+    # The client sends a `str` as a text frame and `bytes` as a binary frame.
+    for line in ("text\n", b"text\n"):
+        session = run(["head", "-n1"], stdin=True, _preload_content=False)
+        session.write_stdin(line)
+        session.run_forever(timeout=20)
+        equal((session.read_stdout(timeout=0), session.returncode), ("text\n", 0))
     # Raw: what this version of the client makes a string of is Python's notation of the bytes.
     log = core.read_namespaced_pod_log(pod, "default", tail_lines=1, _preload_content=False)
     equal(log.data, b"ready\n")

@@ -98,6 +98,8 @@ impl FromClient {
                 Some(data) => Ok(Message::Binary(data)),
                 None => Ok(Message::Text(text)),
             },
+            // Upstream ignores the frame type. The Python client sends every `str` as a text frame.
+            Ok(Message::Text(text)) => Ok(Message::Binary(text.into())),
             message => message,
         })
     }
