@@ -1,7 +1,7 @@
 //! The cluster as this node reads it: services and its own Node by watch, all else when a pod needs it.
 //!
-//! A node may read only what its pods refer to, one object at a time, so there is no list to watch. What was
-//! read is kept for a few seconds, which spares the API server the second and third container of a pod.
+//! A node may read only what its pods refer to, one object at a time, so there is no list to watch. ConfigMaps and
+//! Secrets are not cached: a pod must see every change that was made before the pod was created.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -28,25 +28,14 @@ use tokio::sync::watch;
 
 use crate::Lenient;
 
-/// How long an answer is taken for current.
-const FRESH: Duration = Duration::from_secs(3);
-
-/// Answers kept at most; beyond that they are simply read again.
-const KEPT: usize = 1000;
-
 pub struct Cluster {
     client: Client,
     clock: SharedClock,
     allocatable: BTreeMap<String, Quantity>,
-    config_maps: Recent<ConfigMap>,
-    secrets: Recent<Secret>,
     tokens: Mutex<HashMap<TokenWanted, Token>>,
     services: reflector::Store<Service>,
     node: watch::Sender<Option<Arc<Node>>>,
 }
-
-/// The last answers of one kind, by namespace and name, with when they were given.
-type Recent<K> = Mutex<HashMap<(String, String), (Duration, Option<Arc<K>>)>>;
 
 impl Cluster {
     /// Starts to watch the services.
@@ -71,8 +60,6 @@ impl Cluster {
             client,
             clock,
             allocatable,
-            config_maps: Mutex::default(),
-            secrets: Mutex::default(),
             tokens: Mutex::default(),
             services,
             node: watch::Sender::default(),
@@ -110,11 +97,11 @@ impl Cluster {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<ConfigMap>>, String> {
-        self.read(&self.config_maps, namespace, name).await
+        self.read(namespace, name).await
     }
 
     pub async fn secret_now(&self, namespace: &str, name: &str) -> Result<Option<Arc<Secret>>, String> {
-        self.read(&self.secrets, namespace, name).await
+        self.read(namespace, name).await
     }
 
     /// Forgets the tokens of a pod that is gone.
@@ -122,30 +109,15 @@ impl Cluster {
         self.tokens.lock().retain(|wanted, _| wanted.pod_uid != uid);
     }
 
-    async fn read<K>(&self, recent: &Recent<K>, namespace: &str, name: &str) -> Result<Option<Arc<K>>, String>
+    async fn read<K>(&self, namespace: &str, name: &str) -> Result<Option<Arc<K>>, String>
     where
         K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>
             + Clone
             + std::fmt::Debug
             + serde::de::DeserializeOwned,
     {
-        let key = (namespace.to_owned(), name.to_owned());
-        let now = self.clock.monotonic();
-        if let Some((at, known)) = recent.lock().get(&key) {
-            // That something is missing is asked again: its owner may be making it right now.
-            if now.saturating_sub(*at) < FRESH && known.is_some() {
-                return Ok(known.clone());
-            }
-        }
         let found = Api::<K>::namespaced(self.client.clone(), namespace).get_opt(name).await;
-        let found = found.map_err(|error| crate::translate::container::chain(&error))?.map(Arc::new);
-        let mut recent = recent.lock();
-        recent.retain(|_, (at, _)| now.saturating_sub(*at) < FRESH);
-        if recent.len() >= KEPT {
-            recent.clear();
-        }
-        recent.insert(key, (now, found.clone()));
-        Ok(found)
+        Ok(found.map_err(|error| crate::translate::container::chain(&error))?.map(Arc::new))
     }
 }
 
@@ -240,4 +212,40 @@ fn selects(selector: NodeSelector, node: &Node) -> bool {
     affinity.node_affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution =
         Some(selector);
     admits(&PodInfo::of(&pod), &NodeInfo::of(node)).selected
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_read_returns_the_current_config_map_and_secret() {
+        let version = Arc::new(AtomicU32::new(0));
+        let served_version = version.clone();
+        let api_server = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+            let metadata = json!({"resourceVersion": served_version.load(Ordering::SeqCst).to_string()});
+            async move {
+                if request.uri().path().ends_with("/services") {
+                    std::future::pending::<()>().await;
+                }
+                let body = json!({"metadata": metadata}).to_string().into_bytes();
+                Ok::<_, Infallible>(http::Response::new(kube::client::Body::from(body)))
+            }
+        });
+        let clock = base_clock::SystemClock::shared();
+        let cluster =
+            Cluster::start(Client::new(api_server, "default"), clock, BTreeMap::new(), &Tasks::default());
+        for expected in 1..=2 {
+            version.store(expected, Ordering::SeqCst);
+            let secret = cluster.secret_now("default", "db").await.unwrap().unwrap();
+            let config_map = cluster.config_map_now("default", "db").await.unwrap().unwrap();
+            assert_eq!(secret.metadata.resource_version, Some(expected.to_string()));
+            assert_eq!(config_map.metadata.resource_version, Some(expected.to_string()));
+        }
+    }
 }
