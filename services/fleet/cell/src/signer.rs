@@ -27,11 +27,22 @@ const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 
 impl ClusterSigner {
     fn is_ours(&self, wanted: &Profile) -> bool {
-        wanted
-            .dns_names
-            .iter()
-            .any(|name| name.eq_ignore_ascii_case(&self.server_name) || tenant_auth::is_api_server_name(name))
-            || wanted.ip_addresses.contains(&SERVICE_IP)
+        let mut server_names = tenant_auth::API_SERVER_NAMES.into_iter().chain([self.server_name.as_str()]);
+        server_names.any(|server_name| wanted.dns_names.iter().any(|name| matches_host(name, server_name)))
+            || wanted.ip_addresses.iter().any(|address| address.to_canonical() == SERVICE_IP)
+    }
+}
+
+/// Returns true if a TLS client would accept the certificate name `pattern` for `host` (RFC 6125, section 6.4).
+///
+/// Some clients accept partial wildcards such as `k*.default.svc`, so any `*` in the first label counts.
+fn matches_host(pattern: &str, host: &str) -> bool {
+    let pattern = pattern.trim_end_matches('.');
+    match (pattern.split_once('.').unwrap_or((pattern, "")), host.split_once('.').unwrap_or((host, ""))) {
+        ((label, domain), (_, host_domain)) if label.contains('*') => {
+            domain.eq_ignore_ascii_case(host_domain)
+        }
+        _ => pattern.eq_ignore_ascii_case(host),
     }
 }
 
@@ -114,6 +125,12 @@ mod tests {
             (&["localhost"], "10.0.0.1", false),
             (&["C1.roadstead.local"], "10.0.0.1", false),
             (&["n1"], "10.96.0.1", false),
+            (&["n1"], "::ffff:10.96.0.1", false),
+            (&["*.default.svc"], "10.0.0.1", false),
+            (&["k*.Default.svc.cluster.local"], "10.0.0.1", false),
+            (&["kubernetes.default.svc."], "10.0.0.1", false),
+            (&["*.roadstead.local"], "10.0.0.1", false),
+            (&["*.shop.svc"], "10.0.0.1", true),
         ] {
             let asked = Profile {
                 common_name: "system:node:n1".to_owned(),

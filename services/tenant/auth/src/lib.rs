@@ -35,7 +35,7 @@ pub use bootstrap_token::NODE_OF_TOKEN;
 pub use legacy_token::LegacyTokenUse;
 pub use node::NodeAuthorizer;
 pub use person_token::{LONGEST_PERSON_TOKEN_SECONDS, issue_person_token};
-pub use pki::{ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};
+pub use pki::{API_SERVER_NAMES, ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};
 pub use rbac::{Grant, NoEscalation, Rbac, Rule, covers};
 pub use revocations::Revocation;
 pub use token::{BoundTo, Claims, ISSUER, KubernetesClaims, Reference, TokenError, TokenIssuer, TokenKeys};

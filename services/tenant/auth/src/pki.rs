@@ -46,7 +46,7 @@ const FRONT_PROXY_KEY: &str = "front-proxy-ca.key";
 const SERVICE_ACCOUNT_KEY: &str = "sa.key";
 
 /// What every cluster's API server is called by its own pods.
-const API_SERVER_NAMES: [&str; 5] = [
+pub const API_SERVER_NAMES: [&str; 5] = [
     "kubernetes",
     "kubernetes.default",
     "kubernetes.default.svc",

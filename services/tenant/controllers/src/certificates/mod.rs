@@ -13,6 +13,7 @@ use std::time::Duration;
 use api_machinery::{Document, Gvr};
 use api_reconcile::{Action, Plan, Subject};
 use base_clock::{Timestamp, rfc3339};
+use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use crate::agenda::Timers;
@@ -96,7 +97,15 @@ impl Controller for Certificates {
         if !has("Approved") {
             let node =
                 |name: &str| world.get(res::NODES, "", name).and_then(|node| node.field("status.addresses"));
-            let granted = match policy::judge(&document, node) {
+            let service_cidrs: Vec<IpNet> = world
+                .all(res::SERVICE_CIDRS)
+                .filter_map(|service_cidr| {
+                    serde_json::from_value::<Vec<String>>(service_cidr.field("spec.cidrs")?).ok()
+                })
+                .flatten()
+                .filter_map(|cidr| cidr.parse().ok())
+                .collect();
+            let granted = match policy::judge(&document, &service_cidrs, node) {
                 Opinion::None => None,
                 Opinion::Approve(message) => Some(message),
                 Opinion::Ask(rights) => match self.reviewed.remove(key) {

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use api_machinery::Document;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use ipnet::IpNet;
 use serde_json::Value;
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509CertificationRequest};
 
@@ -58,7 +59,11 @@ struct Asked {
 }
 
 /// `addresses_of` gives a node's `status.addresses`, if the node exists.
-pub(super) fn judge(request: &Document, addresses_of: impl Fn(&str) -> Option<Value>) -> Opinion {
+pub(super) fn judge(
+    request: &Document,
+    service_cidrs: &[IpNet],
+    addresses_of: impl Fn(&str) -> Option<Value>,
+) -> Opinion {
     let Some(asked) = read(request) else { return Opinion::None };
     let user = request.get_str("spec.username").unwrap_or_default();
     let groups: Vec<&str> = request.get_array("spec.groups").iter().filter_map(Value::as_str).collect();
@@ -75,9 +80,7 @@ pub(super) fn judge(request: &Document, addresses_of: impl Fn(&str) -> Option<Va
         KUBELET_SERVING if user == asked.name && groups.contains(&NODES) => {
             let name = asked.name.strip_prefix(NODE_PREFIX).unwrap_or_default();
             let Some(addresses) = addresses_of(name) else { return Opinion::None };
-            // A node says itself what it is called, so what another one is called is not for it to say.
-            let foreign = asked.dns.iter().any(|dns| dns != name && addresses_of(dns).is_some());
-            if !foreign && owns(name, &addresses, &asked) {
+            if is_own_identity(name, &addresses, &asked, service_cidrs) {
                 Opinion::Approve(
                     "Auto approving kubelet serving certificate for the node's own names and addresses.",
                 )
@@ -123,17 +126,25 @@ pub(super) fn unfit(request: &Document) -> Option<String> {
     Some(why.to_owned())
 }
 
-fn owns(name: &str, addresses: &Value, asked: &Asked) -> bool {
-    let addresses = addresses.as_array().map_or(&[][..], Vec::as_slice);
-    let of = |kinds: &[&str]| -> HashSet<&str> {
-        let wanted = addresses.iter().filter(|one| kinds.iter().any(|kind| one["type"] == *kind));
-        wanted.filter_map(|one| one["address"].as_str()).collect()
-    };
-    let names = of(&["Hostname", "InternalDNS", "ExternalDNS"]);
-    let ips: HashSet<IpAddr> =
-        of(&["InternalIP", "ExternalIP", "Hostname"]).iter().filter_map(|ip| ip.parse().ok()).collect();
-    asked.dns.iter().all(|dns| dns == name || names.contains(dns.as_str()))
-        && asked.ips.iter().all(|ip| ips.contains(ip))
+/// Returns true if a serving certificate with the requested names could only identify this node.
+///
+/// A node writes its own `status.addresses`, so that list proves nothing. The only DNS name approved is the node's
+/// name, which its client certificate proves. An IP address must be listed and must not be a Service's or a
+/// loopback address. Other requests wait for an administrator, as all serving requests do upstream.
+fn is_own_identity(name: &str, addresses: &Value, asked: &Asked, service_cidrs: &[IpNet]) -> bool {
+    let listed = addresses.as_array().into_iter().flatten();
+    let listed: HashSet<IpAddr> =
+        listed.filter_map(|entry| entry["address"].as_str()?.parse().ok()).collect();
+    let is_reserved = |ip: IpAddr| ip.is_loopback() || service_cidrs.iter().any(|cidr| cidr.contains(&ip));
+    asked.dns.iter().all(|dns| dns == name && !is_cluster_dns_name(dns))
+        && asked.ips.iter().all(|ip| listed.contains(ip) && !is_reserved(ip.to_canonical()))
+}
+
+/// Returns true for the names under which clients verify Services and pods, such as `hook.policy.svc`.
+///
+/// The holder of a join token chooses the node's name, so the name itself must be checked too.
+fn is_cluster_dns_name(name: &str) -> bool {
+    name.ends_with(".cluster.local") || name.split('.').skip(1).any(|label| label == "svc")
 }
 
 /// A list's strings; what is no string is nobody's name.
@@ -238,13 +249,14 @@ mod tests {
             let addresses = json!([{"type": "InternalIP", "address": "10.0.0.1"},
                 {"type": "Hostname", "address": "n1"}, {"type": "InternalDNS", "address": "n2"}]);
             let request = request(signer, user, groups, subject, sans, usage);
-            let got = match judge(&request, |name| ["n1", "n2"].contains(&name).then(|| addresses.clone())) {
-                Opinion::None => "no".to_owned(),
-                Opinion::Approve(_) => "yes".to_owned(),
-                Opinion::Ask(rights) => {
-                    rights.iter().map(|right| right.subresource).collect::<Vec<_>>().join(" ")
-                }
-            };
+            let got =
+                match judge(&request, &[], |name| ["n1", "n2"].contains(&name).then(|| addresses.clone())) {
+                    Opinion::None => "no".to_owned(),
+                    Opinion::Approve(_) => "yes".to_owned(),
+                    Opinion::Ask(rights) => {
+                        rights.iter().map(|right| right.subresource).collect::<Vec<_>>().join(" ")
+                    }
+                };
             assert_eq!(got, wanted, "{signer} {user} {subject:?} {sans:?} {usage}");
         }
     }
@@ -265,7 +277,7 @@ mod tests {
             let mut request =
                 request(KUBELET_CLIENT, "system:bootstrap:abcdef", token, subject, &[], "client auth");
             request.set("spec.extra", extra.clone());
-            assert_eq!(judge(&request, |_| None), wanted, "{extra}");
+            assert_eq!(judge(&request, &[], |_| None), wanted, "{extra}");
         }
     }
 
@@ -275,8 +287,34 @@ mod tests {
             let request =
                 Document::from_value(json!({"spec": {"request": text, "signerName": KUBELET_CLIENT}}))
                     .unwrap();
-            assert_eq!(judge(&request, |_| None), Opinion::None);
+            assert_eq!(judge(&request, &[], |_| None), Opinion::None);
             assert!(unfit(&request).is_some());
+        }
+    }
+
+    #[test]
+    fn a_node_cannot_get_the_identity_of_a_service() {
+        let service_cidrs = ["10.96.0.0/16".parse().unwrap(), "fd52:10:96::/112".parse().unwrap()];
+        for (node, claimed, expected) in [
+            ("n1", "n1", true),
+            ("n1.example.com", "n1.example.com", true),
+            ("n1", "10.0.0.1", true),
+            ("n1", "*.default.svc", false),
+            ("n1", "hook.policy.svc", false),
+            ("n1", "hook.example.com", false),
+            ("hook.policy.svc", "hook.policy.svc", false),
+            ("db.shop.svc.cluster.local", "db.shop.svc.cluster.local", false),
+            ("n1", "10.96.0.10", false),
+            ("n1", "::ffff:10.96.0.1", false),
+            ("n1", "fd52:10:96::1", false),
+            ("n1", "127.0.0.1", false),
+        ] {
+            let user = format!("system:node:{node}");
+            let request =
+                request(KUBELET_SERVING, &user, &[NODES], (&user, NODES), &[claimed], "server auth");
+            let addresses = json!([{"type": "Hostname", "address": claimed}]);
+            let decision = judge(&request, &service_cidrs, |name| (name == node).then(|| addresses.clone()));
+            assert_eq!(matches!(decision, Opinion::Approve(_)), expected, "{node} claims {claimed}");
         }
     }
 }
