@@ -115,7 +115,8 @@ impl<'a> Person<'a> {
 
 #[test]
 fn a_fleet_is_run_from_the_command_line() -> Result<()> {
-    let fleet = Fleet::start(Options { demo: false, ..Options::default() })?;
+    let words = vec!["--local-machines-for=acme".to_owned()];
+    let fleet = Fleet::start(Options { demo: false, words, ..Options::default() })?;
     let outcome = signing_in(&fleet)
         .and_then(|()| clusters_live_and_die(&fleet))
         .and_then(|()| a_kubeconfig_ends_with_its_person(&fleet))

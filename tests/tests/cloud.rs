@@ -320,3 +320,34 @@ fn ask(address: &str) -> Result<String> {
     ensure!(answer.contains("200"), "{answer:?}");
     Ok(answer)
 }
+
+/// A pod on a local machine can become root on the host, so each organization needs the operator's consent.
+#[test]
+fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
+    let words = vec!["--local-machines-for".to_owned(), "trusted".to_owned()];
+    let mut fleet = Fleet::start(Options { demo: false, words, ..Options::default() })?;
+    let run = |fleet: &Fleet, line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    for organization in ["trusted", "demo"] {
+        run(&fleet, &format!("org create {organization}"))?;
+        run(&fleet, &format!("cluster create blue --org {organization}"))?;
+    }
+    run(&fleet, "nodepool create workers --cluster blue --org trusted --size 0 --wait")?;
+    let refusal = run(&fleet, "nodepool create workers --cluster blue --org demo --size 1").err();
+    let refusal = refusal.context("an organization without consent got a pool")?.to_string();
+    ensure!(refusal.contains("has not enabled machines of provider local"), "{refusal}");
+
+    // The cell enforces the rule too: an existing pool cannot grow once the consent is withdrawn.
+    fleet.stop()?;
+    fleet.clear_extra_args();
+    fleet.start_again()?;
+    run(&fleet, "nodepool resize workers --cluster blue --org trusted --size 1")?;
+    let deadline = Instant::now() + SOON;
+    loop {
+        let pools = run(&fleet, "nodepool list --cluster blue --org trusted -o json")?;
+        if pools.contains("has not enabled its machines") {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "the pool does not report the refusal: {pools}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}

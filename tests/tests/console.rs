@@ -28,7 +28,8 @@ fn a_person_gets_by_with_the_console_alone() -> Result<()> {
 #[test]
 fn a_cluster_of_three_and_its_machines_are_at_hand() -> Result<()> {
     let scripts = scripts()?;
-    let fleet = Fleet::start(Options { cells: 3, demo: false, ..Options::default() })?;
+    let words = vec!["--local-machines-for=demo".to_owned()];
+    let fleet = Fleet::start(Options { cells: 3, demo: false, words, ..Options::default() })?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let demo = "demo".parse().context("name")?;
     runtime.block_on(async { fleet.client()?.create_organization(&demo).await.context("demo") })?;

@@ -46,7 +46,8 @@ fn kubectl_and_helm_hear_what_they_always_heard() -> Result<()> {
         return judge(kubectls.into_iter().map(play).collect::<Result<_>>()?);
     }
     ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
-    let fleet = Fleet::start(Options { demo: false, ..Options::default() })?;
+    let words = vec!["--local-machines-for=acme".to_owned()];
+    let fleet = Fleet::start(Options { demo: false, words, ..Options::default() })?;
     fleet.roadstead(&["org", "create", "acme"])?;
     let played = std::thread::scope(|scope| {
         let started: Vec<_> =

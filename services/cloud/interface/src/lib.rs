@@ -15,6 +15,7 @@ mod error;
 pub mod fake;
 mod identity;
 mod model;
+mod restricted;
 mod server;
 #[cfg(feature = "testing")]
 pub mod suite;
@@ -26,6 +27,7 @@ pub use model::{
     Balancer, BalancerSpec, BalancerState, Capabilities, ClientToken, Cloud, Description, HealthCheck, Join,
     Listener, Machine, MachineSpec, MachineState, MachineType, Protocol, SharedCloud, Tags, Taint, Target,
 };
+pub use restricted::WithoutNewMachines;
 pub use server::serve;
 
 /// Generated from `proto/cloud/v1/cloud.proto`.

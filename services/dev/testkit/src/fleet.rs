@@ -100,6 +100,11 @@ impl Fleet {
         self.options.words.extend(words.iter().map(|word| (*word).to_owned()));
     }
 
+    /// Removes all extra arguments of `up`, from the next start on.
+    pub fn clear_extra_args(&mut self) {
+        self.options.words.clear();
+    }
+
     /// After [`Fleet::stop`] or [`Fleet::kill`]: the same folder, the same ports.
     pub fn start_again(&mut self) -> Result<()> {
         // As Ctrl-C does, should this process be killed: nothing stays behind.

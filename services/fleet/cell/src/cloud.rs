@@ -3,6 +3,7 @@
 //!
 //! [`Clouds`] is the cell's, [`Seat`] one cluster's. Not here: what the loops do (`cloud-controllers`).
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use base_clock::SharedClock;
 use base_ids::Slug;
 use bytes::Bytes;
 use cloud_controllers::{Control, Entry, Gone, Joining, Ledger, LedgerError, Providers, Status, Wanted};
-use cloud_interface::{ClientToken, Description, Join, Remote};
+use cloud_interface::{ClientToken, Description, Join, Remote, WithoutNewMachines};
 use fleet_rpc::{
     CloudReport, CloudResource, DrainClusterResponse, LoadBalancerReport, MachineReport, NodePoolReport,
     ProviderReport,
@@ -64,6 +65,9 @@ pub struct ProviderConfig {
     /// What clusters and pools call it; [`Slug`]'s rules.
     pub name: String,
     pub address: SocketAddr,
+    /// The only organizations that may create machines with this provider. `None` allows all of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machines_only_for: Option<Vec<Slug>>,
 }
 
 impl FromStr for ProviderConfig {
@@ -76,6 +80,7 @@ impl FromStr for ProviderConfig {
         let provider = ProviderConfig {
             name: name.to_owned(),
             address: address.parse().map_err(|_| format!("{address:?} is not IP:PORT"))?,
+            machines_only_for: None,
         };
         provider.check()?;
         Ok(provider)
@@ -117,6 +122,8 @@ impl ProviderConfig {
 /// The cell's providers.
 pub(crate) struct Clouds {
     providers: Providers,
+    /// The organizations that may create machines, for each provider that restricts them.
+    machine_allow_lists: HashMap<String, Vec<Slug>>,
     known: Mutex<Vec<(String, Option<Description>, String)>>,
 }
 
@@ -128,7 +135,27 @@ impl Clouds {
             providers.push((provider.name.clone(), Arc::new(remote) as _));
         }
         let known = config.providers.iter().map(|one| (one.name.clone(), None, "not asked yet".to_owned()));
-        Ok(Clouds { known: Mutex::new(known.collect()), providers: Providers(providers) })
+        let machine_allow_lists = config
+            .providers
+            .iter()
+            .filter_map(|provider| Some((provider.name.clone(), provider.machines_only_for.clone()?)))
+            .collect();
+        Ok(Clouds {
+            known: Mutex::new(known.collect()),
+            providers: Providers(providers),
+            machine_allow_lists,
+        })
+    }
+
+    /// Returns the providers as the clusters of `organization` may use them.
+    fn providers_for(&self, organization: &Slug) -> Providers {
+        let mut providers = self.providers.clone();
+        for (name, provider) in &mut providers.0 {
+            if self.machine_allow_lists.get(name).is_some_and(|allowed| !allowed.contains(organization)) {
+                *provider = Arc::new(WithoutNewMachines(provider.clone()));
+            }
+        }
+        providers
     }
 
     /// Keeps what is said about providers true, for ever.
@@ -159,6 +186,9 @@ impl Clouds {
             ProviderReport {
                 name: name.clone(),
                 problem: problem.clone(),
+                machines_only_for: self.machine_allow_lists.get(name).map(|allowed| {
+                    fleet_rpc::OrganizationList { names: allowed.iter().map(ToString::to_string).collect() }
+                }),
                 machines: description.as_ref().is_some_and(|one| one.capabilities.machines),
                 load_balancers: description.as_ref().is_some_and(|one| one.capabilities.balancers),
                 machine_types: types
@@ -210,7 +240,7 @@ impl Seat {
             api: hosted.plane().client(provider, Some(term)),
             service_api: hosted.plane().client(service_controller, Some(term)),
             ledger: Arc::new(Books { group: hosted.group().clone(), clock: clock.clone(), term }),
-            providers: seat.clouds.providers.clone(),
+            providers: seat.clouds.providers_for(&hosted.assignment().organization),
             joining: Arc::new(Door { hosted: hosted.clone(), clock: clock.clone() }),
             wanted: seat.wanted.subscribe(),
             clock,

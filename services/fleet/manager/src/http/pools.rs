@@ -73,8 +73,11 @@ fn check(state: &State, cluster: &Cluster, request: &CreateNodePool) -> Answer<(
     faults.note("/machine_type", machine_type.map_or(Ok(()), check_plain));
     faults.none()?;
     let mut faults = Faults::default();
+    let provider = provider.or(provider_of(cluster));
     if let Some(cell) = cluster.cells.first()
-        && let Err(fault) = state.providers.check(*cell, provider.or(provider_of(cluster)), machine_type)
+        && let Err(fault) = state.providers.check(*cell, provider, machine_type).and_then(|()| {
+            state.providers.check_machines_allowed(*cell, provider, cluster.organization.as_str())
+        })
     {
         faults.note_all("", vec![fault]);
     }

@@ -54,6 +54,32 @@ impl Providers {
         Some(self.0.read().get(&cell)?.first()?.name.clone())
     }
 
+    /// Checks that `organization` may create machines with `provider`, or with the cell's default provider.
+    ///
+    /// This check only gives an early, clear error. The cell enforces the restriction.
+    pub(crate) fn check_machines_allowed(
+        &self,
+        cell: CellId,
+        provider: Option<&str>,
+        organization: &str,
+    ) -> Result<(), FieldProblem> {
+        let by_cell = self.0.read();
+        let mut reports = by_cell.get(&cell).into_iter().flatten();
+        let Some(report) = reports.find(|report| provider.is_none_or(|name| report.name == name)) else {
+            return Ok(());
+        };
+        match &report.machines_only_for {
+            Some(allowed) if !allowed.names.iter().any(|name| name == organization) => {
+                let message = format!(
+                    "the operator has not enabled machines of provider {} for organization {organization}",
+                    report.name
+                );
+                Err(FieldProblem::new("/provider", message))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// What is wrong with asking that cell for machines of this kind. Knows nothing of cells that have not
     /// reported: their controllers refuse later, with a message.
     pub(crate) fn check(

@@ -178,6 +178,10 @@ pub struct Up {
     /// written to --data, clouds/NAME/identity.json
     #[arg(long = "cloud", value_name = "NAME=IP:PORT")]
     pub clouds: Vec<ProviderConfig>,
+    /// Let this organization create node pools on the `local` provider. Its developers can then become root on
+    /// this machine. The demo organization is allowed unless --no-demo is given. May be repeated
+    #[arg(long, value_delimiter = ',', value_name = "ORGANIZATION")]
+    pub local_machines_for: Vec<base_ids::Slug>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -74,7 +74,12 @@ pub async fn start(
     config.any_port_if_taken = false;
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
     progress("provider local serving");
-    Ok(ProviderConfig { name: cloud_local::NAME.to_owned(), address: rpc })
+    // A pod on a local machine can become root on this host, so each organization needs the operator's consent.
+    let mut allowed = options.local_machines_for.clone();
+    if !options.no_demo {
+        allowed.push(super::demo()?);
+    }
+    Ok(ProviderConfig { name: cloud_local::NAME.to_owned(), address: rpc, machines_only_for: Some(allowed) })
 }
 
 /// What is wrong with the providers that somebody asked for, before anything is started.

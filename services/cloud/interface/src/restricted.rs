@@ -1,0 +1,41 @@
+//! Restricts a cloud provider for organizations that may not create machines with it.
+
+use async_trait::async_trait;
+use base_ids::TenantId;
+
+use crate::{Balancer, BalancerSpec, Cloud, CloudError, Description, Machine, MachineSpec, SharedCloud};
+
+/// A provider that refuses to create machines. Existing machines can still be listed and deleted.
+pub struct WithoutNewMachines(pub SharedCloud);
+
+#[async_trait]
+impl Cloud for WithoutNewMachines {
+    async fn describe(&self) -> Result<Description, CloudError> {
+        self.0.describe().await
+    }
+
+    async fn create_machine(&self, _: &MachineSpec) -> Result<Machine, CloudError> {
+        let reason = "the operator has not enabled its machines for this organization";
+        Err(CloudError::Unsupported(reason.to_owned()))
+    }
+
+    async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
+        self.0.list_machines(cluster).await
+    }
+
+    async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+        self.0.delete_machine(cluster, id).await
+    }
+
+    async fn ensure_balancer(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
+        self.0.ensure_balancer(spec).await
+    }
+
+    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<Balancer>, CloudError> {
+        self.0.list_balancers(cluster).await
+    }
+
+    async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+        self.0.delete_balancer(cluster, id).await
+    }
+}
