@@ -57,11 +57,11 @@ function journey({ browser, watched, folder, kubectl }) {
       const other = await watchedPage(browser, { storageState: await first.context.storageState() });
       watched.push(other);
       await other.page.goto(`${url}/o/demo/clusters/new`);
-      await other.page.getByLabel("Name").fill("Blue!");
+      await other.page.getByLabel("Name", { exact: true }).fill("Blue!");
       await button(other.page, "Create").click();
       // The browser's own check of the pattern keeps it from being sent.
-      assert.equal(await other.page.getByLabel("Name").evaluate((field) => field.validity.patternMismatch), true);
-      await other.page.getByLabel("Name").fill("blue");
+      assert.equal(await other.page.getByLabel("Name", { exact: true }).evaluate((field) => field.validity.patternMismatch), true);
+      await other.page.getByLabel("Name", { exact: true }).fill("blue");
       await other.page.getByLabel("IP families").selectOption("IPv4 and IPv6");
       await button(other.page, "Create").click();
       await row(page, "Clusters", "blue").waitFor();
@@ -73,7 +73,7 @@ function journey({ browser, watched, folder, kubectl }) {
     ["a name that is taken is refused with what to do", async () => {
       first.expectAnswer(409, "/clusters");
       await link(page, "Create cluster").click();
-      await page.getByLabel("Name").fill("blue");
+      await page.getByLabel("Name", { exact: true }).fill("blue");
       await picture("create");
       await button(page, "Create").click();
       await page.getByRole("alert").waitFor();
@@ -83,7 +83,7 @@ function journey({ browser, watched, folder, kubectl }) {
     ["a cluster is renamed and labelled in place", async () => {
       await link(page, "blue").click();
       await button(page, "Rename, label").click();
-      await page.getByLabel("Name").fill("azure");
+      await page.getByLabel("Name", { exact: true }).fill("azure");
       await page.getByLabel("Labels").fill("team=sea, stage=test");
       await button(page, "Save").click();
       await page.getByRole("heading", { name: "azure", exact: true }).waitFor();
@@ -145,7 +145,7 @@ function journey({ browser, watched, folder, kubectl }) {
       assert(has("early") && !has("later"));
       await picture("history", { fullPage: true });
       await button(page, "Fork cluster").click();
-      await page.getByLabel("Name").fill("teal");
+      await page.getByLabel("Name", { exact: true }).fill("teal");
       await submit("Fork");
       await page.getByRole("heading", { name: "teal", exact: true }).waitFor();
       await page.getByText("IPv4 and IPv6").waitFor();
@@ -158,7 +158,7 @@ function journey({ browser, watched, folder, kubectl }) {
     }],
     ["a node pool is made, resized and deleted", async () => {
       await button(page, "Create node pool").click();
-      await page.getByLabel("Name").fill("spare");
+      await page.getByLabel("Name", { exact: true }).fill("spare");
       await page.getByLabel("Machines").fill("0");
       await picture("create-pool");
       await button(page, "Create").click();
@@ -175,7 +175,7 @@ function journey({ browser, watched, folder, kubectl }) {
       });
       first.expectAnswer(400, `/clusters/${id}/nodepools`);
       await button(page, "Create node pool").click();
-      await page.getByLabel("Name").fill("spare");
+      await page.getByLabel("Name", { exact: true }).fill("spare");
       await page.getByLabel("Machines").fill("0");
       await page.getByLabel("Labels of its nodes").fill("team=a/b");
       await button(page, "Create").click();

@@ -33,7 +33,7 @@ function machines({ watched, folder, kubectl }) {
     }],
     ["a cluster of three replicas is created", async () => {
       await link(page, "Create cluster").click();
-      await page.getByLabel("Name").fill("triple");
+      await page.getByLabel("Name", { exact: true }).fill("triple");
       await page.getByLabel("Replicas of the control plane").selectOption("3");
       await button(page, "Create").click();
       await page.getByRole("heading", { name: "triple", exact: true }).waitFor();
@@ -61,7 +61,7 @@ function machines({ watched, folder, kubectl }) {
       await link(page, "Nodes").click();
       await page.getByText("No node pools").waitFor();
       await button(page, "Create node pool").click();
-      await page.getByLabel("Name").fill("workers");
+      await page.getByLabel("Name", { exact: true }).fill("workers");
       await page.getByLabel("Machines").fill("1");
       await button(page, "Create").click();
       const pool = row(page, "Node pools", "workers").first();
