@@ -1,4 +1,4 @@
-// How long the console takes to show its first page, and how much is sent for it. Prints one JSON object.
+// Measures the console's time to first paint and the bytes transferred. Prints one JSON object.
 //
 // Environment: CONSOLE_URL, CONSOLE_ROUNDS (default 5).
 
@@ -11,12 +11,12 @@ const paints = [];
 let transferred = 0;
 try {
   for (let round = 0; round < rounds; round++) {
-    // A context of its own each time: nothing is cached, nothing is connected.
+    // Use a new context for each round, so there is no cache and no open connection.
     const context = await browser.newContext({ ignoreHTTPSErrors: true });
     const page = await context.newPage();
     await page.goto(url);
     await page.getByRole("heading", { name: "Sign in" }).waitFor();
-    // The heading is there before its pixels are; the browser reports the paint once it has happened.
+    // The heading is in the DOM before it is painted, so wait for the browser's paint entry.
     const paint = await page.evaluate(
       () =>
         new Promise((resolve) => {

@@ -1,94 +1,95 @@
-// What a person does with the console, from the sign-in to a deleted cluster, in a real browser against a
-// real fleet of one cell. Start at `journey`.
+// Tests the console from sign-in to cluster deletion, in a real browser against a single-cell fleet. Start at
+// `journey`.
 //
-// Not here: clusters of several replicas and machines of the cloud (machines.mjs).
+// Not here: replicated clusters and cloud machines (machines.mjs).
 //
-// Environment: CONSOLE_URL, CONSOLE_EMAIL, CONSOLE_PASSWORD, CONSOLE_KUBECONFIG (of the cluster demo),
-// CONSOLE_PICTURES (a folder for screenshots), CONSOLE_NODES (how many worker nodes demo has).
-// `tests/tests/console.rs` sets them.
+// Environment, set by `tests/tests/console.rs`: CONSOLE_URL, CONSOLE_EMAIL, CONSOLE_PASSWORD, CONSOLE_KUBECONFIG (for
+// the cluster `demo`), CONSOLE_PICTURES (screenshot directory), CONSOLE_NODES (number of worker nodes in `demo`).
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { request } from "playwright-core";
-import { camera, obstacles, watchedPage } from "./browser.mjs";
-import { button, dialogIsGone, env, link, row, settings, walk } from "./steps.mjs";
+import { screenshotter, accessibilityViolations, TIMEOUT_MS, watchedPage } from "./browser.mjs";
+import { button, dismissToasts, env, field, link, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
 
-const { url, email, password, pictures } = settings();
+const { url, email, password, screenshotDir } = settings();
 const demoKubeconfig = env("CONSOLE_KUBECONFIG");
 const hasNode = Number(process.env.CONSOLE_NODES ?? "0") > 0;
 
-/** Steps by name, in order. State is in what the fleet and the pages hold. */
-function journey({ browser, watched, folder, kubectl }) {
+/** Returns the named steps in order. Each step builds on the fleet and page state left by earlier steps. */
+function journey({ browser, watched, directory, kubectl }) {
   const [first] = watched;
   const { page } = first;
-  const shoot = camera(page, pictures);
-  const picture = async (name, options) => {
-    await shoot(name, options);
-    assert.deepEqual(await obstacles(page), [], `obstacles in ${name}`);
+  const screenshot = screenshotter(page, screenshotDir);
+  const checkPage = async (name, options) => {
+    await screenshot(name, options);
+    assert.deepEqual(await accessibilityViolations(page), [], `accessibility violations in ${name}`);
   };
-  const kubeconfig = join(folder, "azure.kubeconfig");
+  const kubeconfig = join(directory, "azure.kubeconfig");
   return [
-    ["a stranger is asked to sign in", async () => {
+    ["an anonymous user is redirected to sign-in", async () => {
       await page.goto(`${url}/o/demo/clusters`);
       await page.getByRole("heading", { name: "Sign in" }).waitFor();
     }],
-    ["a wrong password is refused with what to do", async () => {
-      first.expectAnswer(401, "/api/v1/sessions");
-      // By keyboard alone: the first field has the focus.
+    ["a wrong password shows an error", async () => {
+      first.expectResponse(401, "/api/v1/sessions");
+      // Use only the keyboard: the first field is focused automatically.
+      await field(page, "Email").and(page.locator(":focus")).waitFor();
       await page.keyboard.type(email);
       await page.keyboard.press("Tab");
       await page.keyboard.type("not the password");
       await page.keyboard.press("Enter");
-      await page.getByRole("alert").getByText("No account has this e-mail address and password").waitFor();
-      await picture("sign-in-refused");
+      await page.getByRole("alert").getByText("Incorrect email address or password").waitFor();
+      await checkPage("sign-in-refused");
     }],
-    ["the right one leads to where they wanted to go", async () => {
-      await page.getByLabel("Password").fill(password);
+    ["signing in redirects to the requested page", async () => {
+      await field(page, "Password").fill(password);
       await page.keyboard.press("Enter");
       await row(page, "Clusters", "demo").getByText("ready").waitFor();
       assert.equal(new URL(page.url()).pathname, "/o/demo/clusters");
       const cookies = await first.context.cookies(url);
       const session = cookies.find((one) => one.name === "__Host-roadstead");
       assert(session?.httpOnly && session.secure && session.sameSite === "Strict", JSON.stringify(cookies));
-      await picture("clusters");
+      await checkPage("clusters");
     }],
-    ["a cluster made elsewhere appears without a reload", async () => {
+    ["a cluster created in another window appears without a reload", async () => {
       const other = await watchedPage(browser, { storageState: await first.context.storageState() });
       watched.push(other);
       await other.page.goto(`${url}/o/demo/clusters/new`);
-      await other.page.getByLabel("Name", { exact: true }).fill("Blue!");
+      await field(other.page, "Name").fill("Blue!");
       await button(other.page, "Create").click();
-      // The browser's own check of the pattern keeps it from being sent.
-      assert.equal(await other.page.getByLabel("Name", { exact: true }).evaluate((field) => field.validity.patternMismatch), true);
-      await other.page.getByLabel("Name", { exact: true }).fill("blue");
-      await other.page.getByLabel("IP families").selectOption("IPv4 and IPv6");
+      // The browser's pattern validation blocks the submission.
+      assert.equal(await field(other.page, "Name").evaluate((input) => input.validity.patternMismatch), true);
+      await field(other.page, "Name").fill("blue");
+      await field(other.page, "IP families").selectOption("IPv4 and IPv6");
       await button(other.page, "Create").click();
       await row(page, "Clusters", "blue").waitFor();
       await row(page, "Clusters", "blue").getByText("ready").waitFor();
       await other.page.getByRole("heading", { name: "blue", exact: true }).waitFor();
-      await picture("clusters-live");
+      await checkPage("clusters-live");
       await other.context.close();
     }],
-    ["a name that is taken is refused with what to do", async () => {
-      first.expectAnswer(409, "/clusters");
+    ["a duplicate name shows an error", async () => {
+      first.expectResponse(409, "/clusters");
       await link(page, "Create cluster").click();
-      await page.getByLabel("Name", { exact: true }).fill("blue");
-      await picture("create");
+      await field(page, "Name").fill("blue");
+      await checkPage("create");
       await button(page, "Create").click();
       await page.getByRole("alert").waitFor();
-      await picture("create-refused");
+      await checkPage("create-refused");
       await link(page, "Cancel").click();
     }],
-    ["a cluster is renamed and labelled in place", async () => {
+    ["a cluster is renamed and labeled in place", async () => {
       await link(page, "blue").click();
-      await button(page, "Rename, label").click();
-      await page.getByLabel("Name", { exact: true }).fill("azure");
-      await page.getByLabel("Labels").fill("team=sea, stage=test");
-      await button(page, "Save").click();
+      await button(page, "Edit").click();
+      await field(page, "Name").fill("azure");
+      await field(page, "Labels").fill("team=sea, stage=test");
+      await submitDialog(page, "Save");
       await page.getByRole("heading", { name: "azure", exact: true }).waitFor();
       await page.getByText("stage=test", { exact: true }).waitFor();
-      assert.equal(new URL(page.url()).pathname, "/o/demo/clusters/azure");
+      await page.waitForURL(`${url}/o/demo/clusters/azure`);
+      await dismissToasts(page);
     }],
     ["its kubeconfig is copied, downloaded and works", async () => {
       await first.context.grantPermissions(["clipboard-read", "clipboard-write"]);
@@ -98,99 +99,95 @@ function journey({ browser, watched, folder, kubectl }) {
       const download = await downloaded;
       assert.equal(download.suggestedFilename(), "azure.kubeconfig");
       await download.saveAs(kubeconfig);
+      await page.evaluate(() => navigator.clipboard.writeText(""));
       await button(page, "Copy kubeconfig").click();
-      await page.getByText("Copied").waitFor();
-      const copied = await page.evaluate(() => navigator.clipboard.readText());
+      // The "Copied" label disappears after a moment, so poll the clipboard instead.
+      let copied = "";
+      for (const deadline = Date.now() + TIMEOUT_MS; copied === "" && Date.now() < deadline; ) {
+        copied = await page.evaluate(() => navigator.clipboard.readText());
+      }
       assert.equal(copied, readFileSync(kubeconfig, "utf8"));
       const namespaces = kubectl(kubeconfig, "get", "namespaces", "-o", "name");
       assert.match(namespaces, /namespace\/default/);
     }],
     ["the join command is shown", async () => {
       await button(page, "Show join command").click();
-      const command = await page.getByLabel("the join command").first().textContent();
+      const command = await textBlock(page, "the join command").textContent();
       assert.match(command ?? "", /roadstead node join .*--token [a-z0-9]{6}\.[a-z0-9]{16}/s);
       const id = /--token ([a-z0-9]{6})/.exec(command ?? "")?.[1];
       const listed = page.getByRole("list", { name: "Join tokens" }).getByText(id, { exact: true });
       await listed.waitFor();
-      await page.waitForTimeout(300); // the toast of the rename slides out
-      await picture("overview", { fullPage: true });
+      await checkPage("overview", { fullPage: true });
       await button(page, `Delete the join token ${id}`).click();
-      await page.getByRole("alertdialog").getByRole("button", { name: "Delete" }).click();
-      await dialogIsGone(page);
+      await submitDialog(page, "Delete");
       await listed.waitFor({ state: "detached" });
     }],
-    ["a deletion is undone, the cluster restored and forked", async () => {
+    ["a deletion is undone, and the cluster is restored and forked", async () => {
       const make = (name) =>
         kubectl(kubeconfig, "create", "configmap", name, "-o", "jsonpath={.metadata.resourceVersion}");
       const has = (name) => kubectl(kubeconfig, "get", "configmaps", "-o", "name").includes(name);
-      const submit = async (name) => {
-        await button(page, name).click();
-        await page.locator(".dialog").waitFor({ state: "detached" });
-      };
       const revision = make("early");
       make("later");
       kubectl(kubeconfig, "delete", "configmap", "later");
       await link(page, "History").click();
       await row(page, "Restore points", "revision").first().waitFor();
       await button(page, "Undelete").click();
-      await page.getByLabel("Resource").fill("configmap");
-      await page.getByLabel("Name", { exact: true }).fill("later");
-      await submit("Bring back");
+      await field(page, "Resource").fill("configmap");
+      await field(page, "Name").fill("later");
+      await submitDialog(page, "Restore object");
       assert(has("later"));
       await button(page, "Restore cluster").click();
-      await page.getByLabel("Revision or time").fill(revision);
-      await page.getByLabel("Type azure").fill("azure");
-      await submit("Restore");
+      await field(page, "Revision or time").fill(revision);
+      await field(page, "Type azure to confirm").fill("azure");
+      await submitDialog(page, "Restore");
       await page.getByText(`Restored from revision ${revision}:`).waitFor();
       assert(has("early") && !has("later"));
-      await picture("history", { fullPage: true });
+      await checkPage("history", { fullPage: true });
       await button(page, "Fork cluster").click();
-      await page.getByLabel("Name", { exact: true }).fill("teal");
-      await submit("Fork");
+      await field(page, "Name").fill("teal");
+      await submitDialog(page, "Fork");
       await page.getByRole("heading", { name: "teal", exact: true }).waitFor();
-      await page.getByText("IPv4 and IPv6").waitFor();
+      await page.getByRole("region", { name: "About" }).getByText("IPv4 and IPv6").waitFor();
     }],
     ["nodes are shown", async () => {
       await page.goto(`${url}/o/demo/clusters/demo/nodes`);
-      if (hasNode) await row(page, "Nodes", "Ready").first().waitFor();
+      if (hasNode) await row(page, "Nodes", /(?<!Not)Ready/).first().waitFor();
       else await page.getByText("No nodes yet").waitFor();
-      await picture("nodes");
+      await checkPage("nodes");
     }],
-    ["a node pool is made, resized and deleted", async () => {
+    ["a node pool is created and deleted", async () => {
       await button(page, "Create node pool").click();
-      await page.getByLabel("Name", { exact: true }).fill("spare");
-      await page.getByLabel("Machines").fill("0");
-      await picture("create-pool");
-      await button(page, "Create").click();
+      await field(page, "Name").fill("spare");
+      await field(page, "Machines").fill("0");
+      await checkPage("create-pool");
+      await submitDialog(page, "Create");
       await row(page, "Node pools", "spare").getByText("0 of 0 ready").waitFor();
       await button(page, "Delete spare").click();
-      await page.getByRole("alertdialog").getByRole("button", { name: "Delete" }).click();
-      await dialogIsGone(page);
+      await submitDialog(page, "Delete");
       await row(page, "Node pools", "spare").waitFor({ state: "detached" });
     }],
-    ["a value that is refused is named at its field", async () => {
+    ["a validation error is shown at its field", async () => {
       const { id } = await page.evaluate(async () => {
-        const answer = await fetch("/api/v1/organizations/demo/clusters/demo");
-        return await answer.json();
+        const response = await fetch("/api/v1/organizations/demo/clusters/demo");
+        return await response.json();
       });
-      first.expectAnswer(400, `/clusters/${id}/nodepools`);
+      first.expectResponse(400, `/clusters/${id}/nodepools`);
       await button(page, "Create node pool").click();
-      await page.getByLabel("Name", { exact: true }).fill("spare");
-      await page.getByLabel("Machines").fill("0");
-      await page.getByLabel("Labels of its nodes").fill("team=a/b");
+      await field(page, "Name").fill("spare");
+      await field(page, "Machines").fill("0");
+      await field(page, "Node labels").fill("team=a/b");
       await button(page, "Create").click();
       await page.getByRole("alert").getByText(/^labels › team: /).waitFor();
-      const field = page.getByLabel("Labels of its nodes");
-      assert.equal(await field.getAttribute("aria-invalid"), "true");
-      const described = await field.getAttribute("aria-describedby");
+      const labels = field(page, "Node labels");
+      assert.equal(await labels.getAttribute("aria-invalid"), "true");
+      const described = await labels.getAttribute("aria-describedby");
       assert.match((await page.locator(`[id="${described}"]`).textContent()) ?? "", /at most 63 letters/);
-      await picture("create-pool-refused");
-      await button(page, "Cancel").click();
-      await page.getByRole("dialog").waitFor({ state: "detached" });
+      await checkPage("create-pool-refused");
+      await submitDialog(page, "Cancel");
     }],
-    ["a deployment is watched as it comes up", async () => {
+    ["a deployment's rollout is shown live", async () => {
       await link(page, "Workloads").click();
-      await page.getByText("Nothing runs here yet").waitFor();
+      await page.getByText("No workloads yet").waitFor();
       kubectl(demoKubeconfig, "create", "deployment", "web", "--image=roadstead.local/demo:1", "--replicas=3");
       const web = row(page, "Deployments", "web").first();
       await web.waitFor();
@@ -198,20 +195,20 @@ function journey({ browser, watched, folder, kubectl }) {
       await page.getByRole("row").filter({ hasText: /^web-/ }).nth(2).waitFor();
       if (hasNode) {
         await web.getByText("3/3").waitFor();
-        await web.getByText("Ready").waitFor();
+        await web.getByText("Ready", { exact: true }).waitFor();
       } else {
-        // The reason is where the trouble is.
+        // The pod's row shows why it cannot be scheduled.
         await page.getByText(/no nodes available|0\/0 nodes/).first().waitFor();
       }
-      await picture("workloads");
+      await checkPage("workloads");
       kubectl(demoKubeconfig, "scale", "deployment", "web", "--replicas=1");
       await web.getByText(hasNode ? "1/1" : "0/1").waitFor();
     }],
-    ["the namespace chosen stays in the address", async () => {
-      await page.getByLabel("Namespace").selectOption("kube-system");
-      await page.getByText("Nothing runs in kube-system").waitFor();
+    ["the selected namespace is kept in the URL", async () => {
+      await field(page, "Namespace").selectOption("kube-system");
+      await page.getByText("No workloads in kube-system").waitFor();
       assert.equal(new URL(page.url()).searchParams.get("namespace"), "kube-system");
-      await page.getByLabel("Namespace").selectOption("");
+      await field(page, "Namespace").selectOption("");
       await row(page, "Deployments", "web").first().waitFor();
     }],
     ["a pod's log is followed", async () => {
@@ -223,42 +220,42 @@ function journey({ browser, watched, folder, kubectl }) {
       await page.getByRole("log").getByText("tick 2", { exact: true }).waitFor();
       const before = await ticks(page);
       await page.getByRole("log").getByText(`tick ${before + 3}`, { exact: true }).waitFor();
-      await page.getByLabel("Times").check();
-      await page.getByText("Events", { exact: true }).last().waitFor();
-      await picture("pod", { fullPage: true });
+      await field(page, "Timestamps").check();
+      await page.getByRole("table", { name: "Events", exact: true }).waitFor();
+      await checkPage("pod", { fullPage: true });
       kubectl(demoKubeconfig, "delete", "pod", "ticker", "--grace-period=1", "--wait=false");
-      await page.getByText("There is no pod ticker").waitFor();
+      await page.getByText("Pod ticker not found").waitFor();
     }],
-    ["events are shown, the newest first", async () => {
+    ["events are shown, newest first", async () => {
       await link(page, "Events").click();
       await row(page, "Events", "ScalingReplicaSet").first().waitFor();
-      await picture("events");
+      await checkPage("events");
       kubectl(demoKubeconfig, "delete", "deployment", "web");
     }],
-    ["somebody is invited, comes, and sees what a viewer may", async () => {
+    ["an invited viewer signs up and has read-only access", async () => {
       await link(page, "Members").click();
       await button(page, "Add member").click();
-      await page.getByLabel("E-mail").fill("vera@example.com");
-      await page.getByLabel("Role", { exact: true }).selectOption("viewer");
-      await button(page, "Add").click();
-      const invitation = await page.getByLabel("the invitation").first().textContent();
+      await field(page, "Email").fill("vera@example.com");
+      await field(page, "Role").selectOption("viewer");
+      await submitDialog(page, "Add");
+      const invitation = await textBlock(page, "the invitation").textContent();
       assert(invitation?.startsWith(`${url}/accept#`), invitation ?? "no invitation");
-      await picture("members");
+      await checkPage("members");
       const guest = await watchedPage(browser, { viewport: { width: 420, height: 800 }, colorScheme: "dark" });
       watched.push(guest);
       await guest.page.goto(invitation);
-      await guest.page.getByLabel("Your name").fill("Vera Viewer");
-      await guest.page.getByLabel("Password").fill("a harbour of quiet words");
-      await guest.page.getByLabel("The same again").fill("a harbour of quiet words");
+      await field(guest.page, "Your name").fill("Vera Viewer");
+      await field(guest.page, "Password").fill("a harbor of quiet words");
+      await field(guest.page, "Confirm password").fill("a harbor of quiet words");
       await button(guest.page, "Create account").click();
       await row(guest.page, "Clusters", "azure").waitFor();
       assert.equal(await guest.page.getByRole("link", { name: "Members" }).count(), 0);
       assert.equal(await guest.page.getByRole("link", { name: "Create cluster" }).count(), 0);
       await link(guest.page, "azure").click();
-      await guest.page.getByText("You may look at this cluster").waitFor();
-      // They read what the cluster holds: nodes and pods, neither of which azure has.
+      await guest.page.getByText("You have read-only access to this cluster").waitFor();
+      // A viewer can read nodes and pods. The cluster has neither.
       await guest.page.getByText("none yet").nth(1).waitFor();
-      await camera(guest.page, join(pictures, "viewer"))("overview-dark-narrow", { fullPage: true });
+      await screenshotter(guest.page, join(screenshotDir, "viewer"))("overview-dark-narrow", { fullPage: true });
       for (const path of ["/fleet", "/o/demo/members", "/o/demo/tokens", "/o/demo/clusters/new"]) {
         await guest.page.goto(`${url}${path}`);
         await guest.page.getByText("Not allowed").waitFor();
@@ -266,23 +263,22 @@ function journey({ browser, watched, folder, kubectl }) {
       }
 
       await button(page, "Remove vera@example.com").click();
-      await page.getByRole("alertdialog").getByRole("button", { name: "Remove" }).click();
-      await dialogIsGone(page);
+      await submitDialog(page, "Remove");
       await row(page, "Members", "vera@example.com").waitFor({ state: "detached" });
-      guest.expectAnswer(404, "/organizations/demo");
-      guest.expectAnswer(404, "/organizations/demo/events");
+      guest.expectResponse(404, "/organizations/demo");
+      guest.expectResponse(404, "/organizations/demo/events");
       await guest.page.goto(`${url}/o/demo/clusters`);
-      await guest.page.getByRole("alert").getByText("Not found").waitFor();
+      await guest.page.getByRole("alert").getByText("Not found").first().waitFor();
       await guest.context.close();
     }],
-    ["an API token is made, works, and is deleted", async () => {
+    ["an API token is created, works, and is deleted", async () => {
       await link(page, "API tokens").click();
       await button(page, "Create token").click();
-      await page.getByLabel("What is it for").fill("terraform in CI");
-      await button(page, "Create").click();
-      const secret = await page.getByLabel("the token").first().textContent();
+      await field(page, "Description").fill("terraform in CI");
+      await submitDialog(page, "Create");
+      const secret = await textBlock(page, "the token").textContent();
       await row(page, "API tokens", "terraform in CI").waitFor();
-      await picture("tokens");
+      await checkPage("tokens");
       const api = await request.newContext({
         ignoreHTTPSErrors: true,
         extraHTTPHeaders: { authorization: `Bearer ${secret}` },
@@ -290,25 +286,24 @@ function journey({ browser, watched, folder, kubectl }) {
       const clusters = `${url}/api/v1/organizations/demo/clusters`;
       assert.equal((await api.get(clusters)).status(), 200);
       await button(page, "Delete the token terraform in CI").click();
-      await page.getByRole("alertdialog").getByRole("button", { name: "Delete" }).click();
-      await dialogIsGone(page);
+      await submitDialog(page, "Delete");
       await row(page, "API tokens", "terraform in CI").waitFor({ state: "detached" });
       assert.equal((await api.get(clusters)).status(), 401);
       await api.dispose();
     }],
-    ["the provider sees the fleet", async () => {
+    ["the operator sees the fleet", async () => {
       await link(page, "Fleet").click();
       await row(page, "Cells", "cell-1").getByText("serving").waitFor();
-      await picture("fleet");
+      await checkPage("fleet");
     }],
     ["a cluster is deleted once its name is typed", async () => {
       await page.goto(`${url}/o/demo/clusters/azure`);
       await button(page, "Delete cluster").click();
-      assert.equal(await button(page, "Delete for good").isDisabled(), true);
-      await page.getByLabel(/Type azure/).fill("azure");
-      await picture("delete");
-      await button(page, "Delete for good").click();
-      await page.getByText("The cluster azure is gone").waitFor();
+      assert.equal(await button(page, "Delete permanently").isDisabled(), true);
+      await field(page, "Type azure to confirm").fill("azure");
+      await checkPage("delete");
+      await button(page, "Delete permanently").click();
+      await page.getByText("Cluster azure was deleted").waitFor();
       await link(page, "All clusters").click();
       await row(page, "Clusters", "demo").waitFor();
       assert.equal(await row(page, "Clusters", "azure").count(), 0);
@@ -319,15 +314,17 @@ function journey({ browser, watched, folder, kubectl }) {
       assert.equal(receipt.name, "azure");
       assert(receipt.signature.length > 80, "the receipt is not signed");
     }],
-    ["it is dark when asked to be", async () => {
-      await page.getByRole("button", { name: /^Account of/ }).click();
-      await page.getByRole("menuitem", { name: "Look: dark" }).click();
-      const paper = await page.evaluate(() => getComputedStyle(document.documentElement).backgroundColor);
-      assert.equal(paper, "rgb(14, 23, 29)");
-      await picture("dark");
+    ["the dark theme can be selected", async () => {
+      await page.getByRole("button", { name: /^Account menu for/ }).click();
+      await page.getByRole("menuitem", { name: "Theme: dark" }).click();
+      await page.locator('html[data-theme="dark"]').waitFor();
+      await page.getByRole("menu").waitFor({ state: "hidden" });
+      const background = await page.evaluate(() => getComputedStyle(document.documentElement).backgroundColor);
+      assert.equal(background, "rgb(14, 23, 29)");
+      await checkPage("dark");
     }],
-    ["whoever signs out is out", async () => {
-      await page.getByRole("button", { name: /^Account of/ }).click();
+    ["signing out ends the session", async () => {
+      await page.getByRole("button", { name: /^Account menu for/ }).click();
       await page.getByRole("menuitem", { name: "Sign out" }).click();
       await page.getByRole("heading", { name: "Sign in" }).waitFor();
       await page.goto(`${url}/o/demo/clusters`);
@@ -336,10 +333,10 @@ function journey({ browser, watched, folder, kubectl }) {
   ];
 }
 
-/** The last tick that the log shows. */
+/** Returns the number of the last tick shown in the log. */
 async function ticks(page) {
   const text = (await page.getByRole("log").textContent()) ?? "";
   return Number([...text.matchAll(/tick (\d+)/g)].at(-1)?.[1] ?? 0);
 }
 
-await walk(journey);
+await runSteps(journey);

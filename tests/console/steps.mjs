@@ -1,67 +1,85 @@
-// Walks through steps on one watched page, and the few ways in which steps find things there.
+// Runs test steps on a monitored page, and provides the locators that steps share.
 //
-// Start at `walk`. Not here: the steps themselves (journey.mjs, machines.mjs), the browser (browser.mjs).
+// Start at `runSteps`. Not here: the steps (journey.mjs, machines.mjs) and browser setup (browser.mjs).
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { launch, PATIENCE_MS, watchedPage } from "./browser.mjs";
+import { launch, TIMEOUT_MS, watchedPage } from "./browser.mjs";
 
-/** A variable of the environment; `tests/tests/console.rs` sets them. */
+/** Returns a required environment variable. `tests/tests/console.rs` sets them. */
 export const env = (name) => {
   const value = process.env[name];
   assert(value, `${name} is not set`);
   return value;
 };
 
-/** Where the console is, who signs in, and the folder for screenshots. */
+/** Returns the console URL, the sign-in credentials and the screenshot directory. */
 export const settings = () => ({
   url: env("CONSOLE_URL"),
   email: env("CONSOLE_EMAIL"),
   password: env("CONSOLE_PASSWORD"),
-  pictures: env("CONSOLE_PICTURES"),
+  screenshotDir: env("CONSOLE_PICTURES"),
 });
 
 /**
- * Runs the steps that `plan` gives, `[name, step]` each, in order. State is in what the fleet and the pages
- * hold. Fails when a step does, or when a browser complained about anything.
+ * Runs the `[name, step]` pairs returned by `plan`, in order. Steps share the state of the fleet and the pages. Fails
+ * if a step throws or if any page reported an error.
  */
-export async function walk(plan) {
-  const { pictures } = settings();
-  const folder = mkdtempSync(join(tmpdir(), "roadstead-console-"));
-  const kubectl = (kubeconfig, ...words) =>
-    execFileSync("kubectl", words, {
-      env: { ...process.env, KUBECONFIG: kubeconfig, KUBECACHEDIR: join(folder, "cache") },
+export async function runSteps(plan) {
+  const { screenshotDir } = settings();
+  const directory = mkdtempSync(join(tmpdir(), "roadstead-console-"));
+  const kubectl = (kubeconfig, ...args) =>
+    execFileSync("kubectl", args, {
+      env: { ...process.env, KUBECONFIG: kubeconfig, KUBECACHEDIR: join(directory, "cache") },
       encoding: "utf8",
-      timeout: PATIENCE_MS,
+      timeout: TIMEOUT_MS,
     });
   const browser = await launch();
   try {
     const first = await watchedPage(browser);
     const watched = [first];
-    for (const [name, step] of plan({ browser, watched, folder, kubectl })) {
+    for (const [name, step] of plan({ browser, watched, directory, kubectl })) {
       const started = Date.now();
       try {
         await step();
       } catch (error) {
-        await first.page.screenshot({ path: join(pictures, "failed.png") }).catch(() => {});
+        await first.page.screenshot({ path: join(screenshotDir, "failed.png") }).catch(() => {});
         error.message = `${name}: ${error.message}\nat ${first.page.url()}`;
         throw error;
       }
       console.log(`${name}: ${((Date.now() - started) / 1000).toFixed(1)} s`);
     }
-    assert.deepEqual(watched.flatMap((one) => one.complaints), [], "the browser complained");
+    assert.deepEqual(watched.flatMap((one) => one.errors), [], "the browser reported errors");
   } finally {
     await browser.close();
-    rmSync(folder, { recursive: true, force: true });
+    rmSync(directory, { recursive: true, force: true });
   }
 }
 
 export const button = (page, name) => page.getByRole("button", { name, exact: true });
 export const link = (page, name) => page.getByRole("link", { name, exact: true });
-// While a dialog is open the page behind it is hidden, and a row there would seem to be gone.
-export const dialogIsGone = (page) => page.getByRole("alertdialog").waitFor({ state: "detached" });
+// Matches only form controls, so that a toast or dialog with a similar name is never selected.
+export const field = (page, label) => page.getByLabel(label, { exact: true }).and(page.locator("input, select"));
+/** The text of a `CopyBlock`. An inexact label would also match its copy button. */
+export const textBlock = (page, label) => page.getByLabel(label, { exact: true });
+// An open dialog hides the page behind it, so rows would appear to be gone. Toasts also have the role `dialog`,
+// which is why this selects by class.
+export const dialogClosed = (page) => page.locator(".dialog").waitFor({ state: "detached" });
 export const row = (page, table, text) =>
-  page.getByRole("table", { name: table }).getByRole("row").filter({ hasText: text });
+  page.getByRole("table", { name: table, exact: true }).getByRole("row").filter({ hasText: text });
+
+/** Clicks a button in the open dialog and waits until the dialog has closed. */
+export async function submitDialog(page, name) {
+  await button(page.locator(".dialog"), name).click();
+  await dialogClosed(page);
+}
+
+/** Closes all toasts and waits until they are gone, so they cannot cover a control or appear in a screenshot. */
+export async function dismissToasts(page) {
+  // Click from inside the page: a toast can expire between being located and being clicked.
+  await page.locator(".toast button").evaluateAll((buttons) => buttons.forEach((close) => close.click()));
+  await page.locator(".toast").first().waitFor({ state: "detached" });
+}

@@ -6,8 +6,8 @@ import type { Plugin } from "vite";
 import { defineConfig } from "vitest/config";
 
 /**
- * Writes a `.gz` and a `.br` beside every file that gets smaller, so that the server never compresses
- * anything while somebody waits. Puts back the ignore file by which git keeps the empty folder.
+ * Writes `.gz` and `.br` variants of every file that compresses well, so the server never compresses during a request.
+ * Also restores the `.gitignore` that keeps the empty `dist` directory in git.
  */
 function precompress(): Plugin {
   return {
@@ -21,9 +21,9 @@ function precompress(): Plugin {
         if (!/\.(html|js|css|svg|txt)$/.test(name) || !statSync(file).isFile()) continue;
         const plain = readFileSync(file);
         const params = { [constants.BROTLI_PARAM_QUALITY]: constants.BROTLI_MAX_QUALITY };
-        const twins = { gz: gzipSync(plain, { level: 9 }), br: brotliCompressSync(plain, { params }) };
-        for (const [suffix, twin] of Object.entries(twins)) {
-          if (twin.length < plain.length * 0.95) writeFileSync(`${file}.${suffix}`, twin);
+        const variants = { gz: gzipSync(plain, { level: 9 }), br: brotliCompressSync(plain, { params }) };
+        for (const [suffix, compressed] of Object.entries(variants)) {
+          if (compressed.length < plain.length * 0.95) writeFileSync(`${file}.${suffix}`, compressed);
         }
       }
     },
@@ -34,13 +34,13 @@ export default defineConfig({
   plugins: [react(), precompress()],
   build: {
     target: "es2023",
-    // `data:` is not in our policy, and a polyfill would be for browsers that the target excludes.
+    // The content security policy forbids `data:` URLs, and all target browsers support module preloading.
     assetsInlineLimit: 0,
     modulePreload: { polyfill: false },
     license: { fileName: "licenses.txt" },
   },
   server: {
-    // `npm run dev` shows the pages with hot reload over a fleet that `cargo xtask up` runs.
+    // `npm run dev` serves the console with hot reload and proxies to the fleet started by `cargo xtask up`.
     proxy: { "/api": { target: process.env.ROADSTEAD_URL ?? "https://127.0.0.1:8443", secure: false } },
   },
   test: { environment: "node", include: ["src/**/*.test.ts"] },

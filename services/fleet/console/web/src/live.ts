@@ -1,10 +1,10 @@
-/** The live state of an organisation, for React components. */
+/** The live state of an organization, for React components. */
 
 import { useSyncExternalStore } from "react";
 import { type Live, LiveOrganization } from "./api/live";
 import type { Cluster, NodePool, Operation } from "./api/types";
 
-/** One per organisation visited; without a subscriber one keeps its last state and no connection. */
+/** One entry per visited organization. An entry without subscribers keeps its last state but disconnects. */
 const known = new Map<string, LiveOrganization>();
 
 export function liveOf(organization: string): LiveOrganization {
@@ -21,14 +21,14 @@ export function useLive(organization: string): Live {
   return useSyncExternalStore(live.subscribe, live.snapshot);
 }
 
-export function forgetLive(): void {
+export function clearLive(): void {
   known.clear();
 }
 
 export const byName = <T extends { name: string }>(map: ReadonlyMap<string, T>): T[] =>
   [...map.values()].sort((a, b) => a.name.localeCompare(b.name));
 
-/** By name or by id: addresses name clusters, and a renamed one is still found by what does not change. */
+/** Finds a cluster by name or ID. URLs use the name; the ID still works after a rename. */
 export function findCluster(live: Live, nameOrId: string): Cluster | undefined {
   return live.shown.clusters.get(nameOrId) ?? byName(live.shown.clusters).find((one) => one.name === nameOrId);
 }
@@ -37,7 +37,7 @@ export function poolsOf(live: Live, cluster: Cluster): NodePool[] {
   return byName(live.shown.pools).filter((one) => one.cluster === cluster.name);
 }
 
-/** Of one cluster and what belongs to it, the newest first. */
+/** Returns the operations on a cluster and its resources, newest first. */
 export function operationsOf(live: Live, cluster: Cluster): Operation[] {
   return [...live.shown.operations.values()]
     .filter((one) => one.cluster === cluster.id)

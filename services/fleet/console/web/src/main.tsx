@@ -11,7 +11,7 @@ import { applyTheme, savedTheme } from "./ui/theme";
 
 applyTheme(savedTheme());
 
-// A session that ended while a page was open: the page's own guard then leads to the sign-in.
+// If the session ends while a page is open, rerun the route guard, which redirects to the sign-in page.
 whenSignedOut(() => {
   if (queryClient.getQueryData(sessionQuery.queryKey)) {
     queryClient.setQueryData(sessionQuery.queryKey, null);
@@ -20,7 +20,7 @@ whenSignedOut(() => {
 });
 
 const root = document.getElementById("root");
-if (!root) throw new Error("index.html has lost its root element");
+if (!root) throw new Error("index.html has no root element");
 createRoot(root).render(
   <QueryClientProvider client={queryClient}>
     <RouterProvider router={router} />

@@ -1,6 +1,6 @@
 /**
- * Every address of the console. What comes after the sign-in is loaded in pieces, when it is first needed or
- * while somebody types their password, so that the first page is there at once.
+ * All routes of the console. Pages behind the sign-in are loaded lazily, on first use or while the user types their
+ * password, so that the first page loads quickly.
  */
 
 import { QueryClient } from "@tanstack/react-query";
@@ -23,7 +23,7 @@ import { Loading } from "./ui/basics";
 export const queryClient = new QueryClient({
   defaultOptions: {
     queries: {
-      // `request` has asked three times already where asking again makes sense.
+      // `request` already makes three attempts on network errors, so only server errors are retried here.
       retry: (failures, error) => failures < 2 && error instanceof ApiError && error.status >= 500,
       staleTime: 15_000,
     },
@@ -39,7 +39,7 @@ const signIn = createRoute({
   path: "/sign-in",
   validateSearch: (search: Record<string, unknown>): { to?: string } => {
     const to = search["to"];
-    // Only to a page of ours: `//host` would be somebody else's.
+    // Allow only same-origin paths: `//host` would be an open redirect.
     return typeof to === "string" && /^\/(?!\/|\\)/.test(to) ? { to } : {};
   },
   component: SignIn,
@@ -63,7 +63,7 @@ const home = createRoute({
   getParentRoute: () => app,
   path: "/",
   beforeLoad: async ({ context }) => {
-    // The provider's memberships are none, yet everything is theirs.
+    // An operator has no memberships but can access every organization.
     const first =
       context.identity.memberships[0]?.organization ??
       (await queryClient.ensureQueryData(organizationsQuery))[0]?.name;
@@ -185,7 +185,7 @@ export const router = createRouter({
   routeTree: root.addChildren([signIn, accept, app.addChildren([home, fleet, account, organizationTree])]),
   context: {},
   defaultErrorComponent: Failed,
-  defaultPendingComponent: () => <Loading what="the page" />,
+  defaultPendingComponent: () => <Loading label="the page" />,
   defaultPreload: "intent",
   scrollRestoration: false,
 });

@@ -1,4 +1,4 @@
-/** Every call this console makes to the REST API, by name. Paths are written nowhere else. */
+/** One function per REST API call. This is the only module that contains REST paths. */
 
 import { request } from "./http";
 import type {
@@ -29,7 +29,7 @@ const seg = encodeURIComponent;
 const org = (name: string) => `/organizations/${seg(name)}`;
 const cluster = (o: string, c: string) => `${org(o)}/clusters/${seg(c)}`;
 
-/** Pages read for one list; more rows than anybody reads on a page. */
+/** Maximum number of pages fetched for one list. More rows would not be readable in one table. */
 const MAX_PAGES = 10;
 
 async function all<T>(path: string, signal?: AbortSignal): Promise<T[]> {
@@ -38,52 +38,52 @@ async function all<T>(path: string, signal?: AbortSignal): Promise<T[]> {
   for (let page = 0; page < MAX_PAGES; page++) {
     const separator = path.includes("?") ? "&" : "?";
     const where = next ? `${path}${separator}continue=${seg(next)}` : path;
-    const answer: Page<T> = await request<Page<T>>(where, signal ? { signal } : {});
-    items.push(...answer.items);
-    next = answer.continue;
+    const response: Page<T> = await request<Page<T>>(where, signal ? { signal } : {});
+    items.push(...response.items);
+    next = response.continue;
     if (!next) break;
   }
   return items;
 }
 
-// ---- who I am ----
+// ---- session ----
 
 const SIGNED_IN = "roadstead-signed-in";
 
-/** False when this browser is known to have no session: the cookie itself is hidden from pages. */
+/** Returns false if this browser is known to have no session. Scripts cannot read the session cookie itself. */
 export function maybeSignedIn(): boolean {
   try {
     return localStorage.getItem(SIGNED_IN) !== null;
   } catch {
-    return true; // storage may be forbidden
+    return true; // localStorage may be blocked
   }
 }
 
-export function noteSignedIn(signedIn: boolean): void {
+export function rememberSignedIn(signedIn: boolean): void {
   try {
     if (signedIn) localStorage.setItem(SIGNED_IN, "yes");
     else localStorage.removeItem(SIGNED_IN);
   } catch {
-    // The server is asked then.
+    // Without storage, `maybeSignedIn` returns true and the server is queried.
   }
 }
 
-async function noted<T>(signedIn: boolean, call: Promise<T>): Promise<T> {
-  const answer = await call;
-  noteSignedIn(signedIn);
-  return answer;
+async function trackSession<T>(signedIn: boolean, call: Promise<T>): Promise<T> {
+  const response = await call;
+  rememberSignedIn(signedIn);
+  return response;
 }
 
 export const signIn = (email: string, password: string) =>
-  noted(true, request<Session>("/sessions", { method: "POST", body: { email, password } }));
-export const signOut = () => noted(false, request<void>("/session", { method: "DELETE" }));
+  trackSession(true, request<Session>("/sessions", { method: "POST", body: { email, password } }));
+export const signOut = () => trackSession(false, request<void>("/session", { method: "DELETE" }));
 export const identity = () => request<Identity>("/session");
 export const acceptInvitation = (body: { invitation: string; name: string; password: string }) =>
-  noted(true, request<Session>("/invitations/accept", { method: "POST", body }));
+  trackSession(true, request<Session>("/invitations/accept", { method: "POST", body }));
 export const changePassword = (current: string, next: string) =>
   request<void>("/session/password", { method: "PUT", body: { current, new: next } });
 
-// ---- organisations ----
+// ---- organizations ----
 
 export const organizations = () => all<Organization>("/organizations");
 export const organization = (o: string) => request<Organization>(org(o));
@@ -132,33 +132,37 @@ export const deleteJoinToken = (o: string, c: string, id: string) =>
   request<void>(`${cluster(o, c)}/join-tokens/${seg(id)}`, { method: "DELETE" });
 export const receipts = (o: string) => all<Receipt>(`${org(o)}/receipts`);
 
-/** Idempotency keys of what has not succeeded yet, by cluster and by what was asked. */
-const unsettled = new Map<string, Map<string, Try>>();
-type Try = { key: string; at: number };
-/** Later, the same words are a new wish: the first may have come true unseen, and been overtaken since. */
-const RETRIED_WITHIN_MS = 10 * 60_000;
+/** Idempotency keys of restores that have not succeeded yet, by cluster and request. */
+const pendingRestores = new Map<string, Map<string, RestoreAttempt>>();
+type RestoreAttempt = { key: string; at: number };
+/**
+ * After this long, an identical request is a new restore: the first may have succeeded unnoticed, and the cluster may
+ * have changed since.
+ */
+const RETRY_WINDOW_MS = 10 * 60_000;
 
 /**
- * A restore may go on after its request has failed, so asking again sends the same key. Even after a refusal: that may
- * only say that the first is still running, and the manager itself forgets the key of what it will not do.
+ * Sends a restore or undelete request. A restore can continue after its request has failed, so a retry reuses the
+ * idempotency key. This also applies after an error response, which may only mean that the first attempt is still
+ * running. The manager discards the keys of requests that it rejects permanently.
  */
-async function goBack(at: string, how: "restore" | "undelete", body: unknown): Promise<Restored> {
-  const asked = JSON.stringify([how, body]);
-  const keys = unsettled.get(at) ?? new Map<string, Try>();
-  const last = keys.get(asked);
-  const idempotencyKey = last && Date.now() - last.at < RETRIED_WITHIN_MS ? last.key : crypto.randomUUID();
-  unsettled.set(at, keys.set(asked, { key: idempotencyKey, at: Date.now() }));
+async function requestRestore(at: string, how: "restore" | "undelete", body: unknown): Promise<Restored> {
+  const requestKey = JSON.stringify([how, body]);
+  const keys = pendingRestores.get(at) ?? new Map<string, RestoreAttempt>();
+  const last = keys.get(requestKey);
+  const idempotencyKey = last && Date.now() - last.at < RETRY_WINDOW_MS ? last.key : crypto.randomUUID();
+  pendingRestores.set(at, keys.set(requestKey, { key: idempotencyKey, at: Date.now() }));
   const restored = await request<Restored>(`${at}/${how}`, { method: "POST", body, idempotencyKey });
-  // The cluster has moved on, so an earlier request's answer would be stale too.
-  unsettled.delete(at);
+  // The cluster has changed, so the stored responses to earlier requests are stale too.
+  pendingRestores.delete(at);
   return restored;
 }
 
 export const restorePoints = (o: string, c: string) => request<RestorePoints>(`${cluster(o, c)}/restore-points`);
 export const restore = (o: string, c: string, body: { point: string; with_rbac: boolean }) =>
-  goBack(cluster(o, c), "restore", body);
+  requestRestore(cluster(o, c), "restore", body);
 export const undelete = (o: string, c: string, body: { resource: string; namespace?: string; name: string }) =>
-  goBack(cluster(o, c), "undelete", body);
+  requestRestore(cluster(o, c), "undelete", body);
 export const fork = (o: string, body: { source: string; name: string; point: string }) =>
   request<Fork>(`${org(o)}/forks`, { method: "POST", body });
 
@@ -177,7 +181,7 @@ export const deleteNodePool = (o: string, c: string, pool: string) =>
 export const cancelOperation = (o: string, id: string) =>
   request<Operation>(`${org(o)}/operations/${seg(id)}/cancel`, { method: "POST" });
 
-// ---- the provider's ----
+// ---- fleet ----
 
 export const versions = () => all<Version>("/versions");
 export const machineTypes = () => all<MachineType>("/machine-types");

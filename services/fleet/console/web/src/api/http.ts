@@ -1,17 +1,17 @@
 /**
- * One request to the REST API of the host this page came from, signed in by its cookie.
+ * Sends requests to the REST API on the page's own origin, authenticated by the session cookie.
  *
- * Start at {@link request}. Whatever goes wrong is an {@link ApiError} that says what a person can do.
+ * Start at {@link request}. Failures are thrown as an {@link ApiError} with a message for the user.
  *
  * Not here: the paths themselves (`calls.ts`), streams (`live.ts`, `kube/stream.ts`).
  */
 
 import type { Problem } from "./types";
 
-/** A field of what was sent, by the names on the way to it, and why it was not taken. */
+/** An invalid request field: its path in the body, and the reason it was rejected. */
 export type FieldProblem = { path: readonly string[]; detail: string };
 
-/** An answer that is no success, or no answer at all (`status` 0). */
+/** An error response, or a failure without a response (`status` 0). */
 export class ApiError extends Error {
   constructor(
     readonly status: number,
@@ -24,7 +24,7 @@ export class ApiError extends Error {
   }
 }
 
-/** Called when the session turns out to be over. */
+/** Called when a response shows that the session has ended. */
 let onSignedOut: () => void = () => {};
 export function whenSignedOut(callback: () => void): void {
   onSignedOut = callback;
@@ -34,14 +34,14 @@ type Options = {
   method?: "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
   body?: unknown;
   signal?: AbortSignal;
-  /** For what may be sent twice without harm; a POST gets one of its own otherwise. */
+  /** Set this to retry a request safely. By default, each POST gets a new key. */
   idempotencyKey?: string;
 };
 
-/** Attempts at a request that got no answer. A POST carries the same key each time, so it happens once. */
+/** Maximum attempts for a request that gets no response. A POST reuses its idempotency key, so it runs only once. */
 const ATTEMPTS = 3;
 
-/** Sends JSON, gives back JSON (`undefined` for an empty answer). */
+/** Sends a JSON request and returns the parsed response, or `undefined` if the response body is empty. */
 export async function request<T>(path: string, options: Options = {}): Promise<T> {
   const method = options.method ?? "GET";
   const headers = new Headers({ accept: "application/json" });
@@ -58,7 +58,7 @@ export async function request<T>(path: string, options: Options = {}): Promise<T
   return (text === "" ? undefined : JSON.parse(text)) as T;
 }
 
-/** Sends again what got no answer; an answer of any kind is the caller's. */
+/** Retries on network errors. Any HTTP response, including an error status, is returned to the caller. */
 async function send(url: string, init: RequestInit): Promise<Response> {
   for (let attempt = 1; ; attempt++) {
     try {
@@ -66,14 +66,14 @@ async function send(url: string, init: RequestInit): Promise<Response> {
     } catch (cause) {
       if (init.signal?.aborted) throw cause;
       if (attempt === ATTEMPTS) {
-        throw new ApiError(0, "No connection", "The manager does not answer. Check that it runs and try again.");
+        throw new ApiError(0, "No connection", "The manager is not responding. Check that it is running, then try again.");
       }
       await sleep(300 * attempt);
     }
   }
 }
 
-/** The error in an answer that is no success, whatever shape it has. */
+/** Converts an error response of any format into an {@link ApiError}. */
 export async function failure(response: Response): Promise<ApiError> {
   const text = await response.text().catch(() => "");
   const after = Number.parseInt(response.headers.get("retry-after") ?? "", 10);
@@ -82,18 +82,18 @@ export async function failure(response: Response): Promise<ApiError> {
   return error;
 }
 
-/** A problem (RFC 9457), a Kubernetes Status, or neither. */
+/** Builds an error from a problem document (RFC 9457), a Kubernetes Status, or the status code alone. */
 export function describe(status: number, text: string, retryAfterSeconds?: number): ApiError {
-  let said: Partial<Problem> & { message?: string; reason?: string } = {};
+  let body: Partial<Problem> & { message?: string; reason?: string } = {};
   try {
     const value: unknown = JSON.parse(text);
-    if (typeof value === "object" && value !== null) said = value;
+    if (typeof value === "object" && value !== null) body = value;
   } catch {
-    // A proxy on the way may answer in HTML; its words would help nobody.
+    // A proxy may respond with HTML, which is not useful to show.
   }
-  const title = said.title ?? said.reason ?? titles[status] ?? `Error ${status}`;
-  const detail = said.detail ?? said.message ?? advice[status] ?? "";
-  return new ApiError(status, title, detail, retryAfterSeconds, (said.errors ?? []).map(fieldProblem));
+  const title = body.title ?? body.reason ?? titles[status] ?? `Error ${status}`;
+  const detail = body.detail ?? body.message ?? advice[status] ?? "";
+  return new ApiError(status, title, detail, retryAfterSeconds, (body.errors ?? []).map(fieldProblem));
 }
 
 function fieldProblem({ field, detail }: { field: string; detail: string }): FieldProblem {
@@ -108,23 +108,23 @@ const titles: Record<number, string> = {
   409: "Conflict",
   422: "Invalid request",
   429: "Too many requests",
-  502: "No answer",
-  503: "Try again",
-  504: "No answer in time",
+  502: "Bad gateway",
+  503: "Service unavailable",
+  504: "Request timed out",
 };
 
 const advice: Record<number, string> = {
   401: "Sign in again.",
-  403: "Ask an admin of the organisation for the role this needs.",
+  403: "Ask an organization admin for the required role.",
   404: "It may have been deleted, or you may not have access to it.",
-  409: "Somebody else changed it at the same time. Look again and retry.",
+  409: "The resource was changed by another request. Reload and try again.",
   429: "Wait a moment and try again.",
-  502: "The cluster cannot be reached right now. It is tried again by itself.",
-  503: "The service is busy or starting. It is tried again by itself.",
-  504: "The cluster did not answer in time. It is tried again by itself.",
+  502: "The cluster is unreachable. Retrying automatically.",
+  503: "The service is busy or starting. Retrying automatically.",
+  504: "The cluster did not respond in time. Retrying automatically.",
 };
 
-/** What to show for anything that was thrown. */
+/** Converts any thrown value into an error that can be displayed. */
 export function asApiError(thrown: unknown): ApiError {
   if (thrown instanceof ApiError) return thrown;
   const detail = thrown instanceof Error ? thrown.message : String(thrown);

@@ -9,37 +9,37 @@ const gone = (id: string): Input => ({ type: "deleted", value: { kind: "cluster"
 const lost: Input = { type: "failed", error: new ApiError(0, "lost", "") };
 
 /** `phase: a(state), b(state)` */
-function words(live: Live): string {
+function summarize(live: Live): string {
   const shown = [...live.shown.clusters.values()].map((one) => `${one.id}(${one.state})`).join(", ");
   return `${live.phase}: ${shown}`;
 }
 
 const rows: [string, Input[], string][] = [
-  ["nothing is shown before all of it is there", [{ type: "opened" }, added("a")], "loading: "],
-  ["then all of it", [{ type: "opened" }, added("a"), added("b"), { type: "synced" }], "live: a(ready), b(ready)"],
-  ["changes come as they are", [{ type: "opened" }, { type: "synced" }, added("a", "creating"), added("a")], "live: a(ready)"],
-  ["what is deleted goes", [{ type: "opened" }, added("a"), { type: "synced" }, gone("a")], "live: "],
-  ["an unknown deletion is nothing", [{ type: "opened" }, added("a"), { type: "synced" }, gone("b")], "live: a(ready)"],
-  ["a lost stream leaves what is shown", [{ type: "opened" }, added("a"), { type: "synced" }, lost], "away: a(ready)"],
+  ["nothing is shown before the initial sync", [{ type: "opened" }, added("a")], "loading: "],
+  ["the full state is shown after the sync", [{ type: "opened" }, added("a"), added("b"), { type: "synced" }], "live: a(ready), b(ready)"],
+  ["later changes apply immediately", [{ type: "opened" }, { type: "synced" }, added("a", "creating"), added("a")], "live: a(ready)"],
+  ["a deleted cluster is removed", [{ type: "opened" }, added("a"), { type: "synced" }, gone("a")], "live: "],
+  ["deleting an unknown cluster has no effect", [{ type: "opened" }, added("a"), { type: "synced" }, gone("b")], "live: a(ready)"],
+  ["a disconnect keeps the last state", [{ type: "opened" }, added("a"), { type: "synced" }, lost], "reconnecting: a(ready)"],
   [
-    "a new stream replaces it only once whole",
+    "a new stream replaces the state only after it syncs",
     [{ type: "opened" }, added("a"), { type: "synced" }, lost, { type: "opened" }, added("b")],
-    "away: a(ready)",
+    "reconnecting: a(ready)",
   ],
   [
-    "what was deleted meanwhile is gone then",
+    "a cluster deleted while disconnected is removed on sync",
     [{ type: "opened" }, added("a"), { type: "synced" }, lost, { type: "opened" }, added("b"), { type: "synced" }],
     "live: b(ready)",
   ],
   [
-    "half of a state that broke off is forgotten",
+    "an interrupted sync is discarded",
     [{ type: "opened" }, added("x"), lost, { type: "opened" }, added("a"), { type: "synced" }],
     "live: a(ready)",
   ],
 ];
 
-test.each(rows)("%s", (_, inputs, wanted) => {
-  expect(words(inputs.reduce(step, initial))).toBe(wanted);
+test.each(rows)("%s", (_, inputs, expected) => {
+  expect(summarize(inputs.reduce(step, initial))).toBe(expected);
 });
 
 test("finished operations are bounded, running ones are kept", () => {

@@ -1,9 +1,9 @@
 /**
- * The clusters, node pools and operations of one organisation, kept current by server-sent events.
+ * The clusters, node pools and operations of one organization, kept current by server-sent events.
  *
- * The stream begins with the present state, ends that with `synced`, and goes on with changes; a broken
- * stream begins anew, so there is one road for start and recovery. What to do with an event is the pure
- * {@link step}; {@link LiveOrganization} connects it to the network.
+ * The stream sends the current state, then `synced`, then changes. A broken stream restarts from the beginning, so
+ * startup and recovery share one code path. {@link step} is the pure reducer, and {@link LiveOrganization} connects it
+ * to the network.
  *
  * Not here: Kubernetes objects inside a cluster (`kube/listwatch.ts`).
  */
@@ -12,27 +12,27 @@ import * as calls from "./calls";
 import { ApiError, asApiError } from "./http";
 import type { Cluster, NodePool, Operation } from "./types";
 
-export type Things = {
+export type Resources = {
   clusters: ReadonlyMap<string, Cluster>;
   pools: ReadonlyMap<string, NodePool>;
   operations: ReadonlyMap<string, Operation>;
 };
 
 export type Live = {
-  /** `loading` until the first whole state; `away` when what is shown may be old. */
-  phase: "loading" | "live" | "away";
-  shown: Things;
-  /** Arriving after a (re)connect; shown once it is whole, so that a reconnect never flickers. */
-  arriving: Things | undefined;
-  /** Why it is `loading` or `away`, once known. */
+  /** `loading` until the first sync completes; `reconnecting` while the displayed state may be stale. */
+  phase: "loading" | "live" | "reconnecting";
+  shown: Resources;
+  /** State received since the last (re)connect. It replaces `shown` once complete, which avoids flicker. */
+  pending: Resources | undefined;
+  /** The error that keeps the phase at `loading` or `reconnecting`, if known. */
   error: ApiError | undefined;
 };
 
-const nothing: Things = { clusters: new Map(), pools: new Map(), operations: new Map() };
+const empty: Resources = { clusters: new Map(), pools: new Map(), operations: new Map() };
 
-export const initial: Live = { phase: "loading", shown: nothing, arriving: undefined, error: undefined };
+export const initial: Live = { phase: "loading", shown: empty, pending: undefined, error: undefined };
 
-/** Finished operations kept for the page; the server keeps them all. */
+/** Maximum number of finished operations kept in memory. The server keeps all of them. */
 const MAX_OPERATIONS = 200;
 
 export type Input =
@@ -47,39 +47,39 @@ export type Input =
 export function step(live: Live, input: Input): Live {
   switch (input.type) {
     case "opened":
-      return { ...live, arriving: nothing };
+      return { ...live, pending: empty };
     case "failed":
       return {
         ...live,
-        phase: live.phase === "loading" ? "loading" : "away",
-        arriving: undefined,
+        phase: live.phase === "loading" ? "loading" : "reconnecting",
+        pending: undefined,
         error: input.error,
       };
     case "synced":
-      return { phase: "live", shown: live.arriving ?? live.shown, arriving: undefined, error: undefined };
+      return { phase: "live", shown: live.pending ?? live.shown, pending: undefined, error: undefined };
     default:
-      return live.arriving
-        ? { ...live, arriving: change(live.arriving, input) }
+      return live.pending
+        ? { ...live, pending: change(live.pending, input) }
         : { ...live, shown: change(live.shown, input) };
   }
 }
 
 type Change = Exclude<Input, { type: "opened" | "failed" | "synced" }>;
 
-function change(things: Things, input: Change): Things {
+function change(resources: Resources, input: Change): Resources {
   switch (input.type) {
     case "cluster":
-      return { ...things, clusters: withValue(things.clusters, input.value) };
+      return { ...resources, clusters: withValue(resources.clusters, input.value) };
     case "nodepool":
-      return { ...things, pools: withValue(things.pools, input.value) };
+      return { ...resources, pools: withValue(resources.pools, input.value) };
     case "operation":
-      return { ...things, operations: bounded(withValue(things.operations, input.value)) };
+      return { ...resources, operations: bounded(withValue(resources.operations, input.value)) };
     case "deleted": {
       const { kind, id } = input.value;
-      if (kind === "cluster") return { ...things, clusters: without(things.clusters, id) };
-      if (kind === "nodepool") return { ...things, pools: without(things.pools, id) };
-      if (kind === "operation") return { ...things, operations: without(things.operations, id) };
-      return things;
+      if (kind === "cluster") return { ...resources, clusters: without(resources.clusters, id) };
+      if (kind === "nodepool") return { ...resources, pools: without(resources.pools, id) };
+      if (kind === "operation") return { ...resources, operations: without(resources.operations, id) };
+      return resources;
     }
   }
 }
@@ -101,7 +101,7 @@ function bounded(operations: ReadonlyMap<string, Operation>): ReadonlyMap<string
   return new Map(kept.map((one) => [one.id, one]));
 }
 
-/** After a stream that failed: 1 s, 2 s, … 15 s. */
+/** Backoff after a stream failure: 1 s, 2 s, … up to 15 s. */
 const RETRY_MS = 1000;
 const MAX_RETRY_MS = 15000;
 
@@ -114,7 +114,7 @@ export class LiveOrganization {
 
   constructor(readonly organization: string) {}
 
-  /** Connects for as long as somebody is subscribed. */
+  /** Stays connected while there is at least one subscriber. */
   subscribe = (listener: () => void): (() => void) => {
     this.#listeners.add(listener);
     if (this.#listeners.size === 1) this.#connect();
@@ -126,27 +126,27 @@ export class LiveOrganization {
 
   snapshot = (): Live => this.#state;
 
-  /** What the answer to a change already says; the stream says it again a moment later. */
+  /** Applies the response to a write immediately, before the stream delivers the same change. */
   put(input: Change): void {
-    // Into both, or a state that arrives just now would take it back.
-    const arriving = this.#state.arriving && change(this.#state.arriving, input);
-    this.#set({ ...this.#state, shown: change(this.#state.shown, input), arriving });
+    // Update both copies, or a sync in progress would undo the change.
+    const pending = this.#state.pending && change(this.#state.pending, input);
+    this.#set({ ...this.#state, shown: change(this.#state.shown, input), pending });
   }
 
   #connect(): void {
     const source = new EventSource(calls.eventsUrl(this.organization));
     this.#source = source;
-    source.onopen = () => this.#take({ type: "opened" });
+    source.onopen = () => this.#dispatch({ type: "opened" });
     for (const type of ["cluster", "nodepool", "operation", "deleted"] as const) {
       source.addEventListener(type, (event: MessageEvent<string>) => {
-        this.#take({ type, value: JSON.parse(event.data) } as Input);
+        this.#dispatch({ type, value: JSON.parse(event.data) } as Input);
       });
     }
     source.addEventListener("synced", () => {
       this.#failures = 0;
-      this.#take({ type: "synced" });
+      this.#dispatch({ type: "synced" });
     });
-    // The browser's own retry knows neither back-off nor the reason: always close, ask why, begin anew.
+    // The browser's built-in retry has no backoff and hides the cause. Close, fetch the error, then reconnect.
     source.onerror = () => {
       source.close();
       if (this.#source === source) void this.#retry();
@@ -156,11 +156,11 @@ export class LiveOrganization {
   async #retry(): Promise<void> {
     this.#source = undefined;
     const error = await calls.organization(this.organization).then(
-      () => new ApiError(0, "Connection lost", "Live updates stopped; connecting again."),
+      () => new ApiError(0, "Connection lost", "Live updates stopped. Reconnecting."),
       (thrown: unknown) => asApiError(thrown),
     );
     if (this.#listeners.size === 0 || this.#source) return;
-    this.#take({ type: "failed", error });
+    this.#dispatch({ type: "failed", error });
     const wait = Math.min(MAX_RETRY_MS, RETRY_MS * 2 ** this.#failures++);
     this.#timer = setTimeout(() => this.#connect(), wait * (0.75 + Math.random() / 2));
   }
@@ -171,7 +171,7 @@ export class LiveOrganization {
     this.#source = undefined;
   }
 
-  #take(input: Input): void {
+  #dispatch(input: Input): void {
     this.#set(step(this.#state, input));
   }
 

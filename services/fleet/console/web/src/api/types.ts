@@ -1,12 +1,12 @@
 /**
- * What the REST API speaks, as its OpenAPI document says (`/openapi.json`). Times are RFC 3339 strings.
+ * Types of the REST API, matching its OpenAPI document (`/openapi.json`). Times are RFC 3339 strings.
  *
  * Not here: Kubernetes objects (`kube/types.ts`).
  */
 
 export type Page<T> = { items: T[]; continue?: string | null };
 
-/** RFC 9457; `errors` names the fields of the body that were not taken, each by its JSON pointer (RFC 6901). */
+/** An RFC 9457 problem document. `errors` lists the invalid body fields by JSON pointer (RFC 6901). */
 export type Problem = {
   type?: string;
   title: string;
@@ -15,7 +15,7 @@ export type Problem = {
   errors?: { field: string; detail: string }[];
 };
 
-export type Role = "provider" | "admin" | "developer" | "viewer";
+export type Role = "operator" | "admin" | "developer" | "viewer";
 
 export type User = { id: string; email: string; name: string };
 
@@ -24,7 +24,7 @@ export type Session = { id: string; expires_at: string; user: User };
 export type Identity = {
   user?: User | null;
   token?: ApiToken | null;
-  provider: boolean;
+  operator: boolean;
   memberships: { organization: string; role: Role }[];
 };
 
@@ -33,10 +33,10 @@ export type Organization = { id: string; name: string; created_at: string };
 export type Member = {
   user: User;
   role: Role;
-  /** They may nothing until they have accepted. */
+  /** True until the invitation is accepted. An invited member has no permissions. */
   invited?: boolean;
   created_at: string;
-  /** Shown this once. */
+  /** The invitation secret. Returned only once. */
   invitation?: string | null;
 };
 
@@ -45,7 +45,7 @@ export type ApiToken = {
   description: string;
   role: Role;
   organization?: string | null;
-  /** Id of the one cluster that it is limited to. */
+  /** ID of the cluster that the token is limited to. */
   cluster?: string | null;
   created_by?: string | null;
   created_at: string;
@@ -65,7 +65,7 @@ export type Cluster = {
   cells?: string[];
   provider?: string;
   labels?: Record<string, string>;
-  temperature?: string;
+  activity?: string;
   hibernation?: { reason?: string } | null;
   server_name: string;
   created_at: string;
@@ -117,9 +117,9 @@ export type Operation = {
   id: string;
   kind: string;
   organization: string;
-  /** Id of the cluster it is about, which may be gone. */
+  /** ID of the affected cluster, which may have been deleted. */
   cluster?: string | null;
-  /** Name of what it changes. */
+  /** Name of the resource that the operation changes. */
   target: string;
   state: "running" | "succeeded" | "failed" | "cancelled";
   progress: number;
@@ -136,10 +136,10 @@ export type CellInfo = { id: string; name: string; clusters: number; reachable: 
 
 export type Kubeconfig = { kubeconfig: string; expires_at: string };
 
-/** A join token as it is listed: never with its secret. */
+/** A join token in a list response. The secret is never included. */
 export type JoinTokenInfo = { id: string; description: string; expires_at?: string | null };
 
-/** The signed end of a cluster. */
+/** Signed record of a cluster's deletion. */
 export type Receipt = {
   cluster: string;
   name: string;

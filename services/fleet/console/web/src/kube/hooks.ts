@@ -1,15 +1,15 @@
-/** Collections of a cluster for React components: each is watched once, however many components show it. */
+/** React hooks for a cluster's collections. Components that show the same collection share one watch. */
 
 import { createContext, useContext, useSyncExternalStore } from "react";
 import { ListWatch, type Snapshot } from "./listwatch";
 import type { KubeObject } from "./types";
 
-/** The collections of one cluster that are, or were lately, on a page. */
+/** Caches the watches of one cluster that pages use or recently used. */
 export class KubeCluster {
   #watches = new Map<string, ListWatch<KubeObject>>();
-  #asking = true;
+  #active = true;
 
-  /** `base`: the proxy's URL, below which is the cluster's own API. */
+  /** `base` is the URL of the manager's proxy to the cluster's Kubernetes API. */
   constructor(readonly base: string) {}
 
   collection<T extends KubeObject>(path: string): ListWatch<T> {
@@ -17,20 +17,20 @@ export class KubeCluster {
     if (!watch) {
       watch = new ListWatch<KubeObject>(`${this.base}${path}`);
       this.#watches.set(path, watch);
-      if (!this.#asking) watch.pause();
+      if (!this.#active) watch.pause();
     }
     return watch as unknown as ListWatch<T>;
   }
 
-  /** The cluster is going: asking it further would only bring errors. What is shown stays as it is. */
+  /** Stops all watches and keeps their data. Used while the cluster is being deleted, when requests would fail. */
   pause(): void {
-    this.#asking = false;
+    this.#active = false;
     for (const watch of this.#watches.values()) watch.pause();
   }
 
-  /** It stays after all. */
+  /** Restarts the watches, for example after a failed deletion. */
   resume(): void {
-    this.#asking = true;
+    this.#active = true;
     for (const watch of this.#watches.values()) watch.resume();
   }
 }
@@ -39,11 +39,11 @@ export const KubeContext = createContext<KubeCluster | undefined>(undefined);
 
 export function useKube(): KubeCluster {
   const kube = useContext(KubeContext);
-  if (!kube) throw new Error("outside of a cluster's pages");
+  if (!kube) throw new Error("useKube must be used inside a cluster page");
   return kube;
 }
 
-/** The collection at `path` (`/api/v1/pods`), as it is and as it becomes. */
+/** Returns the collection at `path` (such as `/api/v1/pods`) and re-renders when it changes. */
 export function useCollection<T extends KubeObject>(path: string): Snapshot<T> {
   const watch = useKube().collection<T>(path);
   return useSyncExternalStore(watch.subscribe, watch.snapshot);

@@ -1,25 +1,24 @@
 /**
- * One collection of a cluster, listed and then watched.
+ * Lists and then watches one collection of a cluster.
  *
- * The rules are those of every Kubernetes client: list, watch from the list's resourceVersion, remember
- * the version of each event and bookmark, watch again from there when a stream ends, list anew on 410.
- * What an event does is the pure {@link apply}; {@link ListWatch} is the loop around it and what React
- * subscribes to.
+ * Follows the standard Kubernetes client protocol: list, watch from the list's resourceVersion, track the version of
+ * each event and bookmark, resume from it when a stream ends, and relist on 410. The pure {@link apply} handles one
+ * event. {@link ListWatch} runs the loop and is the store that React subscribes to.
  *
- * Not here: which collections a page needs (`kube/hooks.ts`), writing.
+ * Not here: choosing the collections for a page (`kube/hooks.ts`), and writes.
  */
 
 import { ApiError, asApiError, describe, failure, sleep } from "../api/http";
 import { lines } from "./stream";
 import type { KubeObject } from "./types";
 
-/** What a page sees. A new object for every change, so that `===` tells. */
+/** The state that a page renders. Every change creates a new object, so `===` detects changes. */
 export type Snapshot<T> = {
   items: readonly T[];
-  /** `loading` until the first list; `away` while it is being reached again; `failed` when asking is no use. */
-  phase: "loading" | "live" | "away" | "failed";
+  /** `loading` until the first list; `reconnecting` after a transient error; `failed` after 401, 403 or 404. */
+  phase: "loading" | "live" | "reconnecting" | "failed";
   error: ApiError | undefined;
-  /** There are more objects than are held here. */
+  /** True if the collection has more than {@link MAX_ITEMS} objects. */
   truncated: boolean;
 };
 
@@ -27,22 +26,22 @@ export type WatchEvent =
   | { type: "ADDED" | "MODIFIED" | "DELETED" | "BOOKMARK"; object: KubeObject }
   | { type: "ERROR"; object: { code?: number; message?: string; reason?: string } };
 
-/** Objects held of one collection. A page of more rows helps nobody, and memory is the visitor's. */
+/** Maximum objects kept per collection. Bounds browser memory; a longer table would not be usable. */
 export const MAX_ITEMS = 5000;
 
-/** Objects asked for at a time. */
+/** Objects per list request. */
 const PAGE = 500;
 
-/** The server ends a watch after five minutes; asking for less spreads the new ones. */
+/** The server ends a watch after five minutes. A shorter timeout with jitter spreads out the reconnects. */
 const WATCH_SECONDS = 270;
 
-/** Changes within this time are shown together: a rollout brings hundreds a second. */
-const SETTLE_MS = 60;
+/** Changes within this interval are rendered together, because a rollout causes hundreds per second. */
+const BATCH_MS = 60;
 
-/** A page that is left and entered again finds its list still there. */
+/** How long a watch outlives its last subscriber, so that returning to a page needs no new list. */
 const LINGER_MS = 20_000;
 
-/** The version that a watch goes on from after `event`; changes `objects`. */
+/** Applies `event` to `objects` in place and returns the resource version to resume from. */
 export function apply<T extends KubeObject>(objects: Map<string, T>, event: WatchEvent): string {
   switch (event.type) {
     case "ERROR": {
@@ -64,12 +63,12 @@ export function apply<T extends KubeObject>(objects: Map<string, T>, event: Watc
   return event.object.metadata.resourceVersion;
 }
 
-/** How long to wait after a failure, and whether what is shown can still become current by itself. */
-export function afterFailure(error: ApiError, failures: number): { phase: "away" | "failed"; waitMs: number } {
-  // Rights may be given and things made while the page is open, so even these are asked again, rarely.
+/** Returns the phase to show after a failure and the delay before the next attempt. */
+export function afterFailure(error: ApiError, failures: number): { phase: "reconnecting" | "failed"; waitMs: number } {
+  // Permissions can be granted and resources created while the page is open, so retry these too, but slowly.
   if ([401, 403, 404].includes(error.status)) return { phase: "failed", waitMs: 30_000 };
   const backOff = Math.min(15_000, 500 * 2 ** Math.min(failures, 8));
-  return { phase: "away", waitMs: Math.max(backOff, (error.retryAfterSeconds ?? 0) * 1000) };
+  return { phase: "reconnecting", waitMs: Math.max(backOff, (error.retryAfterSeconds ?? 0) * 1000) };
 }
 
 type Fetch = (url: string, init: RequestInit) => Promise<Response>;
@@ -80,7 +79,7 @@ export class ListWatch<T extends KubeObject> {
   #listeners = new Set<() => void>();
   #running: AbortController | undefined;
   #linger: ReturnType<typeof setTimeout> | undefined;
-  #settle: ReturnType<typeof setTimeout> | undefined;
+  #batchTimer: ReturnType<typeof setTimeout> | undefined;
   #truncated = false;
   #paused = false;
 
@@ -102,7 +101,7 @@ export class ListWatch<T extends KubeObject> {
 
   snapshot = (): Snapshot<T> => this.#snapshot;
 
-  /** What is shown stays as it is, and nothing is asked until {@link resume}. */
+  /** Stops sending requests until {@link resume} is called. The current snapshot is kept. */
   pause(): void {
     this.#paused = true;
     clearTimeout(this.#linger);
@@ -123,8 +122,8 @@ export class ListWatch<T extends KubeObject> {
   #stop(): void {
     this.#running?.abort();
     this.#running = undefined;
-    clearTimeout(this.#settle);
-    this.#settle = undefined;
+    clearTimeout(this.#batchTimer);
+    this.#batchTimer = undefined;
   }
 
   async #run(stop: AbortSignal): Promise<void> {
@@ -138,19 +137,19 @@ export class ListWatch<T extends KubeObject> {
           version = next;
           failures = 0;
         }
-        // A server that ends watches at once would be asked in a tight circle.
+        // Avoid a busy loop if the server closes watches immediately.
         if (Date.now() - started < 1000) await sleep(1000, stop);
       } catch (thrown) {
         if (stop.aborted) return;
         const error = asApiError(thrown);
-        // 410: the history from `version` on is gone. Anything else goes on from where it was.
+        // 410 means that `version` has expired, so relist. After other errors, resume from `version`.
         if (error.status === 410) version = undefined;
         if (error.status === 410 && failures === 0) {
           failures = 1;
           continue;
         }
         const { phase, waitMs } = afterFailure(error, failures++);
-        const keepsLoading = this.#snapshot.phase === "loading" && phase === "away";
+        const keepsLoading = this.#snapshot.phase === "loading" && phase === "reconnecting";
         this.#publish(keepsLoading ? "loading" : phase, error);
         await sleep(waitMs * (0.75 + Math.random() / 2), stop);
       }
@@ -162,8 +161,8 @@ export class ListWatch<T extends KubeObject> {
     let version = "";
     let next = "";
     do {
-      const answer = await this.#get({ limit: String(PAGE), ...(next && { continue: next }) }, stop);
-      const list = (await answer.json()) as {
+      const response = await this.#get({ limit: String(PAGE), ...(next && { continue: next }) }, stop);
+      const list = (await response.json()) as {
         metadata: { resourceVersion: string; continue?: string };
         items?: T[] | null;
       };
@@ -178,7 +177,7 @@ export class ListWatch<T extends KubeObject> {
   }
 
   async *#watch(version: string, stop: AbortSignal): AsyncGenerator<string, void, void> {
-    const answer = await this.#get(
+    const response = await this.#get(
       {
         watch: "1",
         resourceVersion: version,
@@ -187,18 +186,18 @@ export class ListWatch<T extends KubeObject> {
       },
       stop,
     );
-    if (!answer.body) throw new ApiError(0, "No connection", "The answer has no body.");
+    if (!response.body) throw new ApiError(0, "No connection", "The response has no body.");
     if (this.#snapshot.phase !== "live") this.#publish("live");
-    for await (const batch of lines(answer.body)) {
+    for await (const batch of lines(response.body)) {
       let last: string | undefined;
       for (const line of batch) {
         if (line !== "") last = apply(this.#objects, JSON.parse(line) as WatchEvent);
       }
       if (last !== undefined) {
-        this.#settle ??= setTimeout(() => {
-          this.#settle = undefined;
+        this.#batchTimer ??= setTimeout(() => {
+          this.#batchTimer = undefined;
           this.#publish("live");
-        }, SETTLE_MS);
+        }, BATCH_MS);
         yield last;
       }
     }
@@ -208,9 +207,9 @@ export class ListWatch<T extends KubeObject> {
     const separator = this.url.includes("?") ? "&" : "?";
     const url = `${this.url}${separator}${new URLSearchParams(query)}`;
     const headers = { accept: "application/json" };
-    const answer = await this.fetch(url, { headers, signal: stop, credentials: "same-origin", cache: "no-store" });
-    if (!answer.ok) throw await failure(answer);
-    return answer;
+    const response = await this.fetch(url, { headers, signal: stop, credentials: "same-origin", cache: "no-store" });
+    if (!response.ok) throw await failure(response);
+    return response;
   }
 
   #publish(phase: Snapshot<T>["phase"], error?: ApiError): void {

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { split, unseen } from "./logs";
+import { split, newLines } from "./logs";
 
 test.each([
   ["2026-12-01T00:00:00.5Z hello world", "2026-12-01T00:00:00.5Z", "hello world"],
@@ -11,12 +11,12 @@ test.each([
 });
 
 test.each([
-  ["the first time, all", "", ["1.1Z a", "1.2Z b"], ["a", "b"]],
-  ["then only later ones", "1.1Z", ["1.1Z a", "1.2Z b"], ["b"]],
-  ["whose fractions are of unequal length", "1.12Z", ["1.1Z a", "1.12Z b", "1.123Z c", "1.2Z d"], ["c", "d"]],
-  ["or that have none", "1.999Z", ["1Z a", "2Z b"], ["b"]],
+  ["the first request keeps all lines", "", ["1.1Z a", "1.2Z b"], ["a", "b"]],
+  ["a resumed request keeps only later lines", "1.1Z", ["1.1Z a", "1.2Z b"], ["b"]],
+  ["fractional seconds may differ in length", "1.12Z", ["1.1Z a", "1.12Z b", "1.123Z c", "1.2Z d"], ["c", "d"]],
+  ["fractional seconds may be absent", "1.999Z", ["1Z a", "2Z b"], ["b"]],
   ["lines without a time are never dropped", "1.1Z", ["words"], ["words"]],
-])("%s", (_, last, arrived, wanted) => {
+])("%s", (_, last, arrived, expected) => {
   const full = (line: string) => line.replace(/^(\d)/, "2026-12-01T00:00:0$1");
-  expect(unseen(arrived.map(full), last && full(last)).map((line) => line.text)).toEqual(wanted);
+  expect(newLines(arrived.map(full), last && full(last)).map((line) => line.text)).toEqual(expected);
 });

@@ -1,10 +1,10 @@
 /**
- * A container's log, followed.
+ * Follows a container's log. Start at {@link LogFollower}.
  *
- * Lines are asked for with their times, so that a broken stream goes on from the last one; those that come
- * twice because times are asked for by the second are dropped. Start at {@link LogFollower}.
+ * Lines are requested with timestamps, so a broken stream can resume after the last line. `sinceTime` has a resolution
+ * of one second, so some lines arrive twice; the duplicates are dropped.
  *
- * Not here: showing it (`pages/cluster/Logs.tsx`).
+ * Not here: rendering (`pages/cluster/Logs.tsx`).
  */
 
 import { type ApiError, asApiError, failure, sleep } from "../api/http";
@@ -17,18 +17,18 @@ export type Log = {
   phase: "connecting" | "following" | "ended" | "failed";
   error: ApiError | undefined;
   /** Older lines were dropped. */
-  cut: boolean;
+  truncated: boolean;
 };
 
-/** Lines shown. A terminal's scrollback, not an archive. */
+/** Maximum number of lines kept, like a terminal's scrollback limit. */
 export const MAX_LINES = 4000;
 
-/** Lines of the past asked for at first. */
+/** Number of existing lines fetched by the first request. */
 const TAIL = 500;
 
-const SETTLE_MS = 80;
+const BATCH_MS = 80;
 
-/** `2026-12-01T00:00:00.123456789Z some words` into its two parts. */
+/** Splits a line such as `2026-12-01T00:00:00.123456789Z message` into timestamp and text. */
 export function split(line: string): { time: string; text: string } {
   const space = line.indexOf(" ");
   const time = space < 0 ? line : line.slice(0, space);
@@ -37,28 +37,28 @@ export function split(line: string): { time: string; text: string } {
     : { time: "", text: line };
 }
 
-/** A time as text that sorts: fractions come with their trailing zeros left out. */
+/** Pads the fractional seconds, which arrive without trailing zeros, so that timestamps sort as strings. */
 export function sortable(time: string): string {
   return time.replace(/(?:\.(\d+))?(Z|[+-]\d\d:\d\d)$/, (_, fraction: string = "") => `.${fraction.padEnd(9, "0")}`);
 }
 
-/** The lines of `arrived` that come after `last`. */
-export function unseen(arrived: readonly string[], last: string): { time: string; text: string }[] {
+/** Returns the lines of `arrived` with a timestamp after `last`, or without a timestamp. */
+export function newLines(arrived: readonly string[], last: string): { time: string; text: string }[] {
   const after = sortable(last);
   return arrived.map(split).filter((line) => last === "" || line.time === "" || sortable(line.time) > after);
 }
 
 export class LogFollower {
   #lines: LogLine[] = [];
-  #log: Log = { lines: [], phase: "connecting", error: undefined, cut: false };
+  #log: Log = { lines: [], phase: "connecting", error: undefined, truncated: false };
   #listeners = new Set<() => void>();
   #stop: AbortController | undefined;
-  #settle: ReturnType<typeof setTimeout> | undefined;
+  #batchTimer: ReturnType<typeof setTimeout> | undefined;
   #last = "";
   #next = 1;
-  #cut = false;
+  #truncated = false;
 
-  /** `url` of the pod's log subresource with its container; `live` asks whether there may be more to come. */
+  /** `url` is the pod's log subresource, including the container. `live` returns whether more output is possible. */
   constructor(
     readonly url: string,
     readonly live: () => boolean,
@@ -73,8 +73,8 @@ export class LogFollower {
     return () => {
       this.#listeners.delete(listener);
       if (this.#listeners.size > 0) return;
-      clearTimeout(this.#settle);
-      this.#settle = undefined;
+      clearTimeout(this.#batchTimer);
+      this.#batchTimer = undefined;
       this.#stop?.abort();
       this.#stop = undefined;
     };
@@ -87,12 +87,12 @@ export class LogFollower {
       try {
         for await (const count of this.#follow(stop)) if (count > 0) failures = 0;
         if (!this.live()) return this.#publish("ended");
-        // The container was started again, or the node was away: the next stream tells.
+        // The container restarted or the node was unreachable. Reconnect to find out.
         await sleep(1000, stop);
       } catch (thrown) {
         if (stop.aborted) return;
         const error = asApiError(thrown);
-        // 400: the container has not started. It is asked again either way, until the page is left.
+        // 400 means that the container has not started. Retry after any error until the user leaves the page.
         this.#publish("failed", error);
         await sleep(Math.min(10_000, 1000 * 2 ** Math.min(failures++, 5)), stop);
       }
@@ -105,31 +105,31 @@ export class LogFollower {
     if (resumeAt) query.set("sinceTime", resumeAt);
     else query.set("tailLines", String(TAIL));
     const url = `${this.url}&${query}`;
-    const answer = await fetch(url, { signal: stop, credentials: "same-origin", cache: "no-store" });
-    if (!answer.ok) throw await failure(answer);
-    if (!answer.body) return;
+    const response = await fetch(url, { signal: stop, credentials: "same-origin", cache: "no-store" });
+    if (!response.ok) throw await failure(response);
+    if (!response.body) return;
     this.#publish("following");
-    for await (const batch of lines(answer.body)) {
-      const fresh = unseen(batch.filter((line) => line !== ""), resumeAt);
+    for await (const batch of lines(response.body)) {
+      const fresh = newLines(batch.filter((line) => line !== ""), resumeAt);
       for (const line of fresh) this.#lines.push({ number: this.#next++, ...line });
       this.#last = fresh.at(-1)?.time || this.#last;
       if (this.#lines.length > MAX_LINES) {
         this.#lines = this.#lines.slice(-MAX_LINES);
-        this.#cut = true;
+        this.#truncated = true;
       }
-      this.#settle ??= setTimeout(() => {
-        this.#settle = undefined;
+      this.#batchTimer ??= setTimeout(() => {
+        this.#batchTimer = undefined;
         this.#publish("following");
-      }, SETTLE_MS);
+      }, BATCH_MS);
       yield fresh.length;
     }
-    clearTimeout(this.#settle);
-    this.#settle = undefined;
+    clearTimeout(this.#batchTimer);
+    this.#batchTimer = undefined;
     this.#publish("following");
   }
 
   #publish(phase: Log["phase"], error?: ApiError): void {
-    this.#log = { lines: [...this.#lines], phase, error, cut: this.#cut };
+    this.#log = { lines: [...this.#lines], phase, error, truncated: this.#truncated };
     for (const listener of this.#listeners) listener();
   }
 }

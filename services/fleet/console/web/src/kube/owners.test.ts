@@ -11,7 +11,7 @@ const owned = (uid: string, owner?: string, controller = true): KubeObject & Pod
   },
 });
 
-test("pods are found through their ReplicaSets, and otherwise where they say", () => {
+test("pods are grouped by their ReplicaSet's owner, or else by their own controller", () => {
   const sets = [owned("set-1", "deployment"), owned("set-2", "deployment"), owned("set-alone")];
   const pods = [
     owned("a", "set-1"),

@@ -1,4 +1,4 @@
-/** Which pods belong to which workload, by owner references. Pure. */
+/** Groups pods by workload, using owner references. Pure. */
 
 import type { KubeObject, Pod } from "./types";
 
@@ -6,9 +6,9 @@ const controllerOf = (object: KubeObject): string | undefined =>
   object.metadata.ownerReferences?.find((one) => one.controller)?.uid;
 
 /**
- * Pods by the uid of the workload at the top of their chain of controllers. A Deployment's pods are owned
- * by its ReplicaSets, so these are looked through; a pod nobody controls is under `""`, and one whose
- * controller is not shown is under that controller's uid.
+ * Groups pods by the UID of their top-level controller. Pods of a ReplicaSet are listed under its Deployment. Pods
+ * without a controller are listed under `""`. Pods whose controller the console does not show are listed under that
+ * controller's UID.
  */
 export function podsByWorkload(pods: readonly Pod[], replicaSets: readonly KubeObject[]): Map<string, Pod[]> {
   const above = new Map<string, string>();

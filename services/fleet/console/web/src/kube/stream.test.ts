@@ -21,20 +21,20 @@ const rows: [string, (string | number[])[], string[]][] = [
   ["a character in two pieces", [[0xc3], [0xa4, 0x0a]], ["ä"]],
 ];
 
-test.each(rows)("%s", async (_, chunks, wanted) => {
+test.each(rows)("%s", async (_, chunks, expected) => {
   const got: string[] = [];
   for await (const batch of lines(body(chunks))) got.push(...batch);
-  expect(got).toEqual(wanted);
+  expect(got).toEqual(expected);
 });
 
-test("a line without end is cut rather than held", async () => {
+test("an overlong line is truncated", async () => {
   const got: string[] = [];
   const piece = "x".repeat(1024 * 1024);
   for await (const batch of lines(body([piece, piece, piece, "\nnext\n"]))) got.push(...batch);
   expect(got.map((line) => line.length)).toEqual([2 * 1024 * 1024, 0, 4]);
 });
 
-test("whoever stops reading ends the stream", async () => {
+test("the stream is canceled when the consumer stops", async () => {
   let cancelled = false;
   const endless = new ReadableStream<Uint8Array>({
     pull: (controller) => controller.enqueue(new TextEncoder().encode("a\n")),

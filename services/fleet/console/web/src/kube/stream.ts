@@ -1,9 +1,9 @@
-/** Lines of an answer that does not end, as they come. Used by watches and by logs that are followed. */
+/** Splits a streaming response into lines as they arrive. Used for watches and followed logs. */
 
-/** A line longer than this is cut: nobody reads it, and it would be held whole. */
+/** Longer lines are truncated, which bounds the memory used for buffering. */
 const MAX_LINE = 2 * 1024 * 1024;
 
-/** Yields batches of whole lines; what comes after the last line break is the last line. */
+/** Yields batches of complete lines. Text after the final newline is yielded as the last line. */
 export async function* lines(body: ReadableStream<Uint8Array>): AsyncGenerator<string[], void, void> {
   const reader = body.getReader();
   const decoder = new TextDecoder();
@@ -23,7 +23,7 @@ export async function* lines(body: ReadableStream<Uint8Array>): AsyncGenerator<s
       if (done) return;
     }
   } finally {
-    // Whoever stops listening also stops the sending.
+    // Cancel the response when the consumer stops iterating.
     await reader.cancel().catch(() => {});
   }
 }

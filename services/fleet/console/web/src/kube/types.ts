@@ -1,4 +1,4 @@
-/** The fields of Kubernetes objects that this console shows. Everything may be missing, as on the wire. */
+/** The fields of Kubernetes objects that the console shows. Fields are optional, as they are on the wire. */
 
 export type Metadata = {
   name: string;

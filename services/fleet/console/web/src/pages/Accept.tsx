@@ -4,15 +4,15 @@ import * as calls from "../api/calls";
 import { ApiError } from "../api/http";
 import { Button, Form, TextField } from "../ui/basics";
 import { useSubmit } from "../ui/submit";
-import { Doorway } from "./Doorway";
-import { enter } from "./SignIn";
+import { AuthLayout } from "./AuthLayout";
+import { clearUserData } from "./SignIn";
 
 export const MIN_PASSWORD = 12;
 export const MAX_PASSWORD = 128;
 
 /**
- * Takes up an invitation. Its secret is in the address's fragment, which browsers keep to themselves: it
- * reaches no server log and no referrer.
+ * Accepts an invitation. The secret is in the URL fragment, which browsers do not send, so it never appears in server
+ * logs or referrer headers.
  */
 export function Accept() {
   const navigate = useNavigate();
@@ -21,7 +21,7 @@ export function Accept() {
   const form = useSubmit(async (data) => {
     const password = String(data.get("password"));
     if (!known && password !== data.get("again")) {
-      throw new ApiError(0, "The passwords differ", "Type the same password twice.");
+      throw new ApiError(0, "Passwords do not match", "Type the same password twice.");
     }
     try {
       await calls.acceptInvitation({
@@ -30,20 +30,20 @@ export function Accept() {
         password,
       });
     } catch (thrown) {
-      // They have an account under this address and may have forgotten; the form for that is the other one.
+      // An account with this email address already exists. Switch to the form for existing users.
       if (thrown instanceof ApiError && thrown.status === 401) setKnown(true);
       throw thrown;
     }
-    await enter();
+    await clearUserData();
     await navigate({ to: "/", replace: true });
   });
   return (
-    <Doorway title="Welcome aboard">
-      <p>{known ? "Your password shows that it is you." : "Choose a name and a password, and you are in."}</p>
+    <AuthLayout title="Accept your invitation">
+      <p>{known ? "Enter your password to continue." : "Enter your name and choose a password."}</p>
       <Form
         form={form}
         buttons={
-          <Button look="primary" type="submit" busy={form.busy}>
+          <Button variant="primary" type="submit" busy={form.busy}>
             {known ? "Join" : "Create account"}
           </Button>
         }
@@ -53,7 +53,7 @@ export function Accept() {
         )}
         <label className="check">
           <input type="checkbox" checked={known} onChange={(event) => setKnown(event.target.checked)} />
-          I have a Roadstead account already
+          I already have a Roadstead account
         </label>
         {known ? (
           <TextField label="Password" name="password" type="password" autoComplete="current-password" required />
@@ -68,12 +68,12 @@ export function Accept() {
               required
               minLength={MIN_PASSWORD}
               maxLength={MAX_PASSWORD}
-              hint={`${MIN_PASSWORD} to ${MAX_PASSWORD} characters. A few unrelated words do well.`}
+              hint={`${MIN_PASSWORD} to ${MAX_PASSWORD} characters. Several unrelated words make a good password.`}
             />
-            <TextField label="The same again" name="again" type="password" autoComplete="new-password" required />
+            <TextField label="Confirm password" name="again" type="password" autoComplete="new-password" required />
           </>
         )}
       </Form>
-    </Doorway>
+    </AuthLayout>
   );
 }

@@ -2,7 +2,7 @@ import * as calls from "../api/calls";
 import { ApiError } from "../api/http";
 import { useIdentity } from "../session";
 import { Button, Card, Definitions, Form, TextField } from "../ui/basics";
-import { say } from "../ui/overlays";
+import { showToast } from "../ui/overlays";
 import { useSubmit } from "../ui/submit";
 import { MAX_PASSWORD, MIN_PASSWORD } from "./Accept";
 
@@ -16,8 +16,8 @@ export function Account() {
         <Definitions
           rows={[
             ["Name", identity.user?.name || "–"],
-            ["E-mail", identity.user?.email ?? "–"],
-            ["Organisations", identity.provider ? "all, as the provider" : memberships || "none"],
+            ["Email", identity.user?.email ?? "–"],
+            ["Organizations", identity.operator ? "all (operator)" : memberships || "none"],
           ]}
         />
       </Card>
@@ -30,17 +30,17 @@ function ChangePassword() {
   const form = useSubmit(async (data) => {
     const next = String(data.get("new"));
     if (next !== data.get("again")) {
-      throw new ApiError(0, "The new passwords differ", "Type the same password twice.");
+      throw new ApiError(0, "Passwords do not match", "Type the same password twice.");
     }
     await calls.changePassword(String(data.get("current")), next);
-    say("Password changed", "You are signed out everywhere else.");
+    showToast("Password changed", "Your other sessions have been signed out.");
   });
   return (
     <Card title="Change password">
       <Form
         form={form}
         buttons={
-          <Button look="primary" type="submit" busy={form.busy}>
+          <Button variant="primary" type="submit" busy={form.busy}>
             Change password
           </Button>
         }
@@ -56,7 +56,7 @@ function ChangePassword() {
           maxLength={MAX_PASSWORD}
           hint={`${MIN_PASSWORD} to ${MAX_PASSWORD} characters.`}
         />
-        <TextField label="The same again" name="again" type="password" autoComplete="new-password" required />
+        <TextField label="Confirm new password" name="again" type="password" autoComplete="new-password" required />
       </Form>
     </Card>
   );

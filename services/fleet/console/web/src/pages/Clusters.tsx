@@ -5,16 +5,16 @@ import * as calls from "../api/calls";
 import { asApiError } from "../api/http";
 import type { Cluster, Operation } from "../api/types";
 import { byName, operationsOf, poolsOf, useLive } from "../live";
-import { useRights } from "../session";
+import { usePermissions } from "../session";
 import { Age, Badge, Button, download, Empty, Loading, ProblemNote, Progress, Table } from "../ui/basics";
 import { Icon } from "../ui/icons";
 import { toneOf } from "../ui/tone";
 
-/** The organisation's clusters, as they are this second. */
+/** Lists the organization's clusters, with live updates. */
 export function Clusters() {
   const { org } = useParams({ from: "/app/o/$org/clusters" });
   const live = useLive(org);
-  const { developer } = useRights(org);
+  const { developer } = usePermissions(org);
   const clusters = byName(live.shown.clusters);
   const create = developer && (
     <Link to="/o/$org/clusters/new" params={{ org }} className="button primary">
@@ -31,8 +31,8 @@ export function Clusters() {
         <Empty title="No clusters yet">
           <p>
             {developer
-              ? "A cluster is ready within a second or two, and costs next to nothing while it idles."
-              : "Whoever has the role developer in this organisation can create one."}
+              ? "A new cluster is ready in a second or two and uses almost no resources while idle."
+              : "Creating a cluster requires the developer role in this organization."}
           </p>
           {create}
         </Empty>
@@ -47,7 +47,7 @@ export function Clusters() {
                 <Labels of={cluster} />
               </th>
               <td>
-                <StateOf cluster={cluster} operation={operationsOf(live, cluster)[0]} />
+                <ClusterState cluster={cluster} operation={operationsOf(live, cluster)[0]} />
               </td>
               <td>{cluster.kubernetes_version}</td>
               <td>{cluster.replicas}</td>
@@ -64,7 +64,7 @@ export function Clusters() {
   );
 }
 
-/** Receipts of clusters that are gone, read when somebody wants to see them. */
+/** Lists the receipts of deleted clusters. They are fetched when the section is expanded. */
 function Deleted({ org }: { org: string }) {
   const [open, setOpen] = useState(false);
   const receipts = useQuery({
@@ -78,9 +78,9 @@ function Deleted({ org }: { org: string }) {
       <button type="button" className="disclose" aria-expanded={open} onClick={() => setOpen(!open)}>
         <Icon name={open ? "chevron" : "right"} /> Deleted clusters
       </button>
-      {open && receipts.isPending && <Loading what="receipts" />}
+      {open && receipts.isPending && <Loading label="receipts" />}
       {open && receipts.error && <ProblemNote error={asApiError(receipts.error)} />}
-      {open && receipts.data?.length === 0 && <p className="hint">None was deleted yet.</p>}
+      {open && receipts.data?.length === 0 && <p className="hint">No clusters have been deleted.</p>}
       {open && receipts.data && receipts.data.length > 0 && (
         <Table label="Deleted clusters" head={["Name", "Deleted", "Resources removed", ""]}>
           {receipts.data.map((receipt) => (
@@ -92,7 +92,7 @@ function Deleted({ org }: { org: string }) {
               <td className="message">{kinds(receipt.resources.map((one) => one.kind))}</td>
               <td className="row-actions">
                 <Button
-                  look="quiet"
+                  variant="quiet"
                   icon="download"
                   onClick={() => {
                     const text = `${JSON.stringify(receipt, null, 2)}\n`;
@@ -110,18 +110,18 @@ function Deleted({ org }: { org: string }) {
   );
 }
 
-/** `data-key, 2 machine` */
+/** Counts resources by kind, for example `data-key, 2 machine`. */
 function kinds(names: string[]): string {
   const counts = new Map<string, number>();
   for (const name of names) counts.set(name, (counts.get(name) ?? 0) + 1);
   return [...counts].map(([name, count]) => (count > 1 ? `${count} ${name}` : name)).join(", ");
 }
 
-export function StateOf({ cluster, operation }: { cluster: Cluster; operation: Operation | undefined }) {
+export function ClusterState({ cluster, operation }: { cluster: Cluster; operation: Operation | undefined }) {
   const running = operation?.state === "running" && operation.kind.startsWith("cluster.") ? operation : undefined;
   return (
     <>
-      <Badge tone={toneOf(cluster.state)} why={running?.message}>
+      <Badge tone={toneOf(cluster.state)} detail={running?.message}>
         {cluster.state}
       </Badge>
       {running && <Progress value={running.progress} label={running.message || running.kind} />}

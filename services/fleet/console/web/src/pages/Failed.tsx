@@ -2,7 +2,7 @@ import { Link, useRouter } from "@tanstack/react-router";
 import { asApiError } from "../api/http";
 import { Button, Empty, ProblemNote } from "../ui/basics";
 
-/** In place of a page that could not be shown. */
+/** Shown instead of a page that failed to load. */
 export function Failed({ error }: { error: unknown }) {
   const router = useRouter();
   return (
@@ -10,7 +10,7 @@ export function Failed({ error }: { error: unknown }) {
       <ProblemNote
         error={asApiError(error)}
         action={
-          // A page whose files are gone (the console was updated meanwhile) needs a real reload.
+          // After a console upgrade the old chunks no longer exist, so a full reload is needed.
           <Button onClick={() => (error instanceof TypeError ? location.reload() : void router.invalidate())}>
             Try again
           </Button>
@@ -23,23 +23,23 @@ export function Failed({ error }: { error: unknown }) {
 export function NotFound() {
   return (
     <main className="narrow">
-      <Empty title="There is nothing at this address">
+      <Empty title="Page not found">
         <p>It may have been deleted or renamed, or you may not have access to it.</p>
         <Link to="/" className="button">
-          Back to the clusters
+          Back to clusters
         </Link>
       </Empty>
     </main>
   );
 }
 
-/** A page of somebody else's. The server refuses it all the same. */
-export function NotAllowed({ what, whose }: { what: string; whose: string }) {
+/** Shown instead of a page that the user's role does not allow. The server enforces the same rule. */
+export function NotAllowed({ requiredRole }: { requiredRole: string }) {
   return (
     <main id="content" className="narrow">
       <Empty title="Not allowed">
         <p>
-          {what}: that is {whose} right. <Link to="/">Back to the clusters</Link>
+          This page requires the {requiredRole} role. <Link to="/">Back to clusters</Link>
         </p>
       </Empty>
     </main>

@@ -5,22 +5,22 @@ import { asApiError } from "../api/http";
 import { organizationsQuery, queryClient } from "../router";
 import { useIdentity } from "../session";
 import { Age, Badge, Button, Card, Empty, Loading, ProblemNote, Table, TextField } from "../ui/basics";
-import { FormDialog, say } from "../ui/overlays";
+import { FormDialog, showToast } from "../ui/overlays";
 import { NotAllowed } from "./Failed";
 import { SLUG, SLUG_HINT } from "./NewCluster";
 
-/** How often a page about cells looks again; there is no stream for the fleet. */
+/** Polling interval for the list of cells, which has no event stream. */
 const REFRESH_MS = 5000;
 
-/** The provider's view: cells and organisations. To anybody else, a page that says what to do. */
+/** Shows cells and organizations to operators. Users without an organization are told how to join one. */
 export function Fleet() {
-  const { provider, memberships } = useIdentity();
-  if (!provider && memberships.length > 0) return <NotAllowed what="The fleet" whose="the provider's" />;
-  if (!provider) {
+  const { operator, memberships } = useIdentity();
+  if (!operator && memberships.length > 0) return <NotAllowed requiredRole="operator" />;
+  if (!operator) {
     return (
       <main id="content" className="narrow">
-        <Empty title="You are in no organisation">
-          <p>Ask an admin of your organisation to add your e-mail address to its members.</p>
+        <Empty title="You are not a member of any organization">
+          <p>Ask an organization admin to add your email address as a member.</p>
         </Empty>
       </main>
     );
@@ -38,10 +38,10 @@ function Cells() {
   const cells = useQuery({ queryKey: ["cells"], queryFn: calls.cells, refetchInterval: REFRESH_MS });
   return (
     <Card title="Cells">
-      {cells.isPending && <Loading what="cells" />}
+      {cells.isPending && <Loading label="cells" />}
       {cells.error && <ProblemNote error={asApiError(cells.error)} />}
       {cells.data && (
-        <Table label="Cells" head={["Name", "State", "Clusters", "Id"]}>
+        <Table label="Cells" head={["Name", "State", "Clusters", "ID"]}>
           {cells.data.map((cell) => (
             <tr key={cell.id}>
               <th scope="row">{cell.name}</th>
@@ -64,27 +64,27 @@ function Organizations() {
   const organizations = useQuery(organizationsQuery);
   return (
     <Card
-      title="Organisations"
+      title="Organizations"
       actions={
         <FormDialog
-          title="Create an organisation"
-          trigger={<Button icon="plus">Create organisation</Button>}
+          title="Create an organization"
+          trigger={<Button icon="plus">Create organization</Button>}
           submit="Create"
           onSubmit={async (form) => {
-            const made = await calls.createOrganization(String(form.get("name")).trim());
+            const created = await calls.createOrganization(String(form.get("name")).trim());
             await queryClient.invalidateQueries({ queryKey: organizationsQuery.queryKey });
-            say("Organisation created", `Add its first admin on the Members page of ${made.name}.`);
+            showToast("Organization created", `Add its first admin on the Members page of ${created.name}.`);
           }}
         >
           <TextField label="Name" name="name" required autoFocus pattern={SLUG} maxLength={40} hint={SLUG_HINT} title={SLUG_HINT} />
         </FormDialog>
       }
     >
-      {organizations.isPending && <Loading what="organisations" />}
+      {organizations.isPending && <Loading label="organizations" />}
       {organizations.error && <ProblemNote error={asApiError(organizations.error)} />}
-      {organizations.data?.length === 0 && <Empty title="No organisations yet" />}
+      {organizations.data?.length === 0 && <Empty title="No organizations yet" />}
       {organizations.data && organizations.data.length > 0 && (
-        <Table label="Organisations" head={["Name", "Age"]}>
+        <Table label="Organizations" head={["Name", "Age"]}>
           {organizations.data.map((one) => (
             <tr key={one.id}>
               <th scope="row">

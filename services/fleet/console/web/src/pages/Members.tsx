@@ -5,17 +5,17 @@ import * as calls from "../api/calls";
 import { asApiError } from "../api/http";
 import type { Member, Role } from "../api/types";
 import { queryClient } from "../router";
-import { roles, useIdentity, useRights } from "../session";
+import { roles, useIdentity, usePermissions } from "../session";
 import { Age, Badge, Button, CopyBlock, Loading, Note, ProblemNote, SelectField, Table, TextField } from "../ui/basics";
 import { NotAllowed } from "./Failed";
-import { ConfirmDialog, FormDialog, say, sayError } from "../ui/overlays";
+import { ConfirmDialog, FormDialog, showToast, showErrorToast } from "../ui/overlays";
 
 export function Members() {
   const { org } = useParams({ from: "/app/o/$org/members" });
-  return useRights(org).admin ? <Administered org={org} /> : <NotAllowed what="Members" whose="an admin's" />;
+  return usePermissions(org).admin ? <MemberList org={org} /> : <NotAllowed requiredRole="admin" />;
 }
 
-function Administered({ org }: { org: string }) {
+function MemberList({ org }: { org: string }) {
   const me = useIdentity().user?.id;
   const key = ["members", org];
   const members = useQuery({ queryKey: key, queryFn: () => calls.members(org) });
@@ -25,9 +25,9 @@ function Administered({ org }: { org: string }) {
   const change = async (member: Member, role: Role) => {
     try {
       await calls.changeMember(org, member.user.id, role);
-      say("Role changed", `${member.user.email} is now ${role}.`);
+      showToast("Role changed", `${member.user.email} now has the ${role} role.`);
     } catch (thrown) {
-      sayError(thrown);
+      showErrorToast(thrown);
     }
     await refresh();
   };
@@ -37,9 +37,9 @@ function Administered({ org }: { org: string }) {
       <div className="page-head">
         <h1>Members</h1>
         <FormDialog
-          title={`Add somebody to ${org}`}
+          title={`Add a member to ${org}`}
           trigger={
-            <Button look="primary" icon="plus">
+            <Button variant="primary" icon="plus">
               Add member
             </Button>
           }
@@ -48,25 +48,25 @@ function Administered({ org }: { org: string }) {
             const role = String(form.get("role")) as Role;
             const member = await calls.addMember(org, String(form.get("email")).trim(), role);
             setInvited(member.invitation ? member : undefined);
-            if (!member.invitation) say("Member added", `${member.user.email} can sign in as before.`);
+            if (!member.invitation) showToast("Member added", `${member.user.email} can sign in with their existing account.`);
             await refresh();
           }}
         >
-          <TextField label="E-mail" name="email" type="email" required autoFocus />
+          <TextField label="Email" name="email" type="email" required autoFocus />
           <SelectField label="Role" name="role" options={roles} defaultValue="developer" />
         </FormDialog>
       </div>
       {invited?.invitation && (
         <Note tone="good">
           <strong>Send {invited.user.email} this link.</strong>
-          <p>It works once, within seven days, and is shown only now.</p>
+          <p>The link can be used once and expires in seven days. It will not be shown again.</p>
           <CopyBlock secret label="the invitation" text={`${location.origin}/accept#${invited.invitation}`} />
         </Note>
       )}
-      {members.isPending && <Loading what="members" />}
+      {members.isPending && <Loading label="members" />}
       {members.error && <ProblemNote error={asApiError(members.error)} />}
       {members.data && (
-        <Table label="Members" head={["Name", "E-mail", "Role", "Since", ""]}>
+        <Table label="Members" head={["Name", "Email", "Role", "Age", ""]}>
           {members.data.map((member) => (
             <tr key={member.user.id}>
               <th scope="row">
@@ -93,7 +93,7 @@ function Administered({ org }: { org: string }) {
                 <ConfirmDialog
                   title={`Remove ${member.user.email}?`}
                   trigger={
-                    <Button look="quiet" icon="trash" aria-label={`Remove ${member.user.email}`}>
+                    <Button variant="quiet" icon="trash" aria-label={`Remove ${member.user.email}`}>
                       Remove
                     </Button>
                   }
@@ -103,7 +103,7 @@ function Administered({ org }: { org: string }) {
                     await refresh();
                   }}
                 >
-                  They lose access to this organisation at once, with the kubeconfigs and API tokens they made.
+                  The member loses access to this organization immediately. Their kubeconfigs and API tokens stop working.
                 </ConfirmDialog>
               </td>
             </tr>

@@ -2,19 +2,19 @@ import { useQuery } from "@tanstack/react-query";
 import { Link, useNavigate, useParams } from "@tanstack/react-router";
 import * as calls from "../api/calls";
 import { liveOf } from "../live";
-import { useRights } from "../session";
+import { usePermissions } from "../session";
 import { Button, Form, SelectField, TextField } from "../ui/basics";
 import { useSubmit } from "../ui/submit";
 import { NotAllowed } from "./Failed";
 
-/** What names of ours look like, as the server's own rule says. */
+/** Pattern for resource names. Must match the server's validation. */
 export const SLUG = "[a-z]([a-z0-9\\-]{0,38}[a-z0-9])?";
-export const SLUG_HINT = "Small letters, digits and hyphens, beginning with a letter; at most 40.";
+export const SLUG_HINT = "Up to 40 lowercase letters, digits and hyphens, starting with a letter.";
 
 const replicas = [
-  { value: "1", text: "1: for trying things out" },
-  { value: "3", text: "3: survives the loss of a machine" },
-  { value: "5", text: "5: survives the loss of two" },
+  { value: "1", text: "1: for testing" },
+  { value: "3", text: "3: tolerates one machine failure" },
+  { value: "5", text: "5: tolerates two machine failures" },
 ];
 
 const families = [
@@ -24,7 +24,7 @@ const families = [
 
 export function NewCluster() {
   const { org } = useParams({ from: "/app/o/$org/clusters/new" });
-  return useRights(org).developer ? <Create org={org} /> : <NotAllowed what="Making clusters" whose="a developer's" />;
+  return usePermissions(org).developer ? <Create org={org} /> : <NotAllowed requiredRole="developer" />;
 }
 
 function Create({ org }: { org: string }) {
@@ -50,7 +50,7 @@ function Create({ org }: { org: string }) {
         className="card"
         buttons={
           <div className="form-buttons">
-            <Button look="primary" type="submit" busy={form.busy}>
+            <Button variant="primary" type="submit" busy={form.busy}>
               Create
             </Button>
             <Link to="/o/$org/clusters" params={{ org }} className="button">
@@ -80,21 +80,21 @@ function Create({ org }: { org: string }) {
                   value: one.version,
                   text: one.default ? `${one.version} (recommended)` : one.version,
                 }))
-              : [{ value: "", text: "The recommended one" }]
+              : [{ value: "", text: "Recommended version" }]
           }
         />
         <SelectField
-          label="Replicas of the control plane"
+          label="Control plane replicas"
           name="replicas"
           defaultValue="1"
           options={replicas}
-          hint="Three need a fleet of at least three cells."
+          hint="Three replicas require a fleet with at least three cells."
         />
         <SelectField
           label="IP families"
           name="dual_stack"
           options={families}
-          hint="Of pods and Services. They cannot be changed later."
+          hint="Applies to pods and Services. This cannot be changed later."
         />
       </Form>
     </main>

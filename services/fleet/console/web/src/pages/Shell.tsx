@@ -1,23 +1,23 @@
-/** What surrounds every page of whoever is signed in: where they are, where they can go, who they are. */
+/** Layout of all signed-in pages: organization switcher, navigation and user menu. */
 
 import { CSPProvider } from "@base-ui/react/csp-provider";
 import { useQuery } from "@tanstack/react-query";
 import { Link, Outlet, useNavigate, useParams } from "@tanstack/react-router";
 import { useState } from "react";
 import * as calls from "../api/calls";
-import { forgetLive, useLive } from "../live";
+import { clearLive, useLive } from "../live";
 import { organizationsQuery, queryClient } from "../router";
 import { roleIn, sessionQuery, useIdentity } from "../session";
 import { Button, Loading, Note, ProblemNote } from "../ui/basics";
 import { Icon } from "../ui/icons";
-import { DropMenu, type MenuEntry, sayError, Toasts } from "../ui/overlays";
+import { DropMenu, type MenuEntry, showErrorToast, Toasts } from "../ui/overlays";
 import { applyTheme, savedTheme, type Theme } from "../ui/theme";
 
 export function Shell() {
   const identity = useIdentity();
   const { org } = useParams({ strict: false });
   return (
-    // Our policy forbids `<style>` elements; what Base UI would put into them is in style.css.
+    // The content security policy forbids `<style>` elements, so Base UI's styles are in style.css.
     <CSPProvider disableStyleElements>
       <a className="skip" href="#content">
         Skip to content
@@ -45,7 +45,7 @@ export function Shell() {
               )}
             </>
           )}
-          {identity.provider && <Link to="/fleet">Fleet</Link>}
+          {identity.operator && <Link to="/fleet">Fleet</Link>}
         </nav>
         <UserMenu />
       </header>
@@ -58,8 +58,8 @@ export function Shell() {
 function OrganizationSwitch({ current }: { current: string | undefined }) {
   const identity = useIdentity();
   const navigate = useNavigate();
-  const all = useQuery({ ...organizationsQuery, enabled: identity.provider });
-  const names = identity.provider
+  const all = useQuery({ ...organizationsQuery, enabled: identity.operator });
+  const names = identity.operator
     ? (all.data ?? []).map((one) => one.name)
     : identity.memberships.map((one) => one.organization);
   if (names.length === 0 && !current) return null;
@@ -71,20 +71,20 @@ function OrganizationSwitch({ current }: { current: string | undefined }) {
   return (
     <DropMenu
       trigger={
-        <Button look="quiet" className="switch">
-          {current && <span className="visually-hidden">Organisation: </span>}
-          {current ?? "Choose an organisation"} <Icon name="chevron" />
+        <Button variant="quiet" className="switch">
+          {current && <span className="visually-hidden">Organization: </span>}
+          {current ?? "Choose an organization"} <Icon name="chevron" />
         </Button>
       }
-      entries={[{ heading: "Organisations" }, ...entries]}
+      entries={[{ heading: "Organizations" }, ...entries]}
     />
   );
 }
 
 const themes: readonly { value: Theme; text: string }[] = [
-  { value: "system", text: "Look: as the system" },
-  { value: "light", text: "Look: light" },
-  { value: "dark", text: "Look: dark" },
+  { value: "system", text: "Theme: system" },
+  { value: "light", text: "Theme: light" },
+  { value: "dark", text: "Theme: dark" },
 ];
 
 function UserMenu() {
@@ -95,18 +95,18 @@ function UserMenu() {
   const signOut = async () => {
     try {
       await calls.signOut();
-      forgetLive();
+      clearLive();
       queryClient.clear();
       queryClient.setQueryData(sessionQuery.queryKey, null);
       await navigate({ to: "/sign-in" });
     } catch (thrown) {
-      sayError(thrown);
+      showErrorToast(thrown);
     }
   };
   return (
     <DropMenu
       trigger={
-        <Button look="quiet" icon="user" className="account" aria-label={`Account of ${name}`}>
+        <Button variant="quiet" icon="user" className="account" aria-label={`Account menu for ${name}`}>
           <span className="user-name">{name}</span>
         </Button>
       }
@@ -129,23 +129,23 @@ function UserMenu() {
   );
 }
 
-/** Keeps the organisation's live state for as long as one of its pages is open. */
+/** Subscribes to the organization's live state while one of its pages is open. */
 export function OrganizationLayout() {
   const { org } = useParams({ from: "/app/o/$org" });
   const live = useLive(org);
   if (live.phase === "loading") {
     return (
       <main id="content">
-        {live.error ? <ProblemNote error={live.error} /> : <Loading what={org} />}
+        {live.error ? <ProblemNote error={live.error} /> : <Loading label={org} />}
       </main>
     );
   }
   return (
     <>
-      {live.phase === "away" && (
+      {live.phase === "reconnecting" && (
         <div className="strip">
           <Note tone="busy">
-            {live.error?.detail ?? "Live updates stopped."} What is shown may be a little old.
+            {live.error?.detail ?? "Live updates stopped."} The data shown may be out of date.
           </Note>
         </div>
       )}

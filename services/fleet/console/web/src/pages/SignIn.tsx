@@ -3,15 +3,15 @@ import * as calls from "../api/calls";
 import { ApiError } from "../api/http";
 import { useEffect } from "react";
 import { queryClient, signedInPages } from "../router";
-import { forgetLive } from "../live";
+import { clearLive } from "../live";
 import { Button, Form, TextField } from "../ui/basics";
 import { useSubmit } from "../ui/submit";
-import { Doorway } from "./Doorway";
+import { AuthLayout } from "./AuthLayout";
 
 export function SignIn() {
   const { to } = useSearch({ from: "/sign-in" });
   const navigate = useNavigate();
-  // What comes next is here by the time the password is typed.
+  // Preload the next pages while the user types their password.
   useEffect(() => void signedInPages(), []);
   const form = useSubmit(async (data) => {
     try {
@@ -20,39 +20,39 @@ export function SignIn() {
       if (thrown instanceof ApiError && thrown.status === 401) {
         throw new ApiError(
           401,
-          "That did not work",
-          "No account has this e-mail address and password. Check both; an admin of your organisation can invite you again.",
+          "Sign-in failed",
+          "Incorrect email address or password. If you have lost access, ask an organization admin to invite you again.",
         );
       }
       throw thrown;
     }
-    await enter();
+    await clearUserData();
     await navigate({ href: to ?? "/", replace: true });
   });
   return (
-    <Doorway title="Sign in">
+    <AuthLayout title="Sign in">
       <Form
         form={form}
         buttons={
-          <Button look="primary" type="submit" busy={form.busy}>
+          <Button variant="primary" type="submit" busy={form.busy}>
             Sign in
           </Button>
         }
       >
-        <TextField label="E-mail" name="email" type="email" autoComplete="username" required autoFocus />
+        <TextField label="Email" name="email" type="email" autoComplete="username" required autoFocus />
         <TextField label="Password" name="password" type="password" autoComplete="current-password" required />
       </Form>
       <p className="hint">
-        Invited, but no password yet? Open the link that your admin gave you. On a fleet that{" "}
-        <code>roadstead up</code> started, the first account is <code>admin@roadstead.local</code>, with its
-        password in the file <code>admin.password</code>.
+        Invited but have no password yet? Open the invitation link from your admin. On a fleet started with{" "}
+        <code>roadstead up</code>, the first account is <code>admin@roadstead.local</code> and its password is in
+        the file <code>admin.password</code>.
       </p>
-    </Doorway>
+    </AuthLayout>
   );
 }
 
-/** Nothing of whoever was here before is shown to whoever comes now. */
-export async function enter(): Promise<void> {
-  forgetLive();
+/** Clears cached data so that a new user never sees the previous user's data. */
+export async function clearUserData(): Promise<void> {
+  clearLive();
   queryClient.clear();
 }

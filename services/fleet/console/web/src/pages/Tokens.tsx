@@ -6,7 +6,7 @@ import { asApiError } from "../api/http";
 import type { CreatedToken, Role } from "../api/types";
 import { byName, useLive } from "../live";
 import { queryClient } from "../router";
-import { roles, useRights } from "../session";
+import { roles, usePermissions } from "../session";
 import { useNow } from "../ui/clock";
 import {
   Age, Badge, Button, CopyBlock, Empty, Loading, Note, ProblemNote, SelectField, Table, TextField,
@@ -16,22 +16,22 @@ import { ConfirmDialog, FormDialog } from "../ui/overlays";
 
 const DAY = 24 * 3600;
 const lifetimes = [
-  { value: String(DAY), text: "A day" },
+  { value: String(DAY), text: "1 day" },
   { value: String(30 * DAY), text: "30 days" },
   { value: String(90 * DAY), text: "90 days" },
-  { value: String(365 * DAY), text: "A year" },
-  { value: "", text: "Until it is deleted" },
+  { value: String(365 * DAY), text: "1 year" },
+  { value: "", text: "No expiration" },
 ];
 
 const key = ["tokens"];
 
-/** Tokens for programs: CI, terraform, scripts. */
+/** Manages API tokens for CI, Terraform and scripts. */
 export function Tokens() {
   const { org } = useParams({ from: "/app/o/$org/tokens" });
-  return useRights(org).admin ? <Administered org={org} /> : <NotAllowed what="API tokens" whose="an admin's" />;
+  return usePermissions(org).admin ? <TokenList org={org} /> : <NotAllowed requiredRole="admin" />;
 }
 
-function Administered({ org }: { org: string }) {
+function TokenList({ org }: { org: string }) {
   const tokens = useQuery({ queryKey: key, queryFn: calls.tokens });
   const clusters = byName(useLive(org).shown.clusters);
   const [created, setCreated] = useState<CreatedToken>();
@@ -45,7 +45,7 @@ function Administered({ org }: { org: string }) {
         <FormDialog
           title="Create an API token"
           trigger={
-            <Button look="primary" icon="plus">
+            <Button variant="primary" icon="plus">
               Create token
             </Button>
           }
@@ -66,40 +66,40 @@ function Administered({ org }: { org: string }) {
           }}
         >
           <TextField
-            label="What is it for"
+            label="Description"
             name="description"
             required
             maxLength={200}
             autoFocus
-            hint="So that you know later whether it is still needed."
+            hint="State the token's purpose, so you can tell later whether it is still needed."
           />
           <SelectField label="Role" name="role" options={roles} defaultValue="developer" />
           <SelectField
             label="Cluster"
             name="cluster"
             options={[
-              { value: "", text: "All of the organisation" },
+              { value: "", text: "All clusters in the organization" },
               ...clusters.map((one) => ({ value: one.name, text: `Only ${one.name}` })),
             ]}
           />
-          <SelectField label="Works for" name="expires_in_seconds" options={lifetimes} defaultValue={String(90 * DAY)} />
+          <SelectField label="Expiration" name="expires_in_seconds" options={lifetimes} defaultValue={String(90 * DAY)} />
         </FormDialog>
       </div>
       {created && (
         <Note tone="good">
-          <strong>Copy the token “{created.description}” now; it is not shown again.</strong>
+          <strong>Copy the token “{created.description}” now. It will not be shown again.</strong>
           <CopyBlock secret label="the token" text={created.secret} />
         </Note>
       )}
-      {tokens.isPending && <Loading what="tokens" />}
+      {tokens.isPending && <Loading label="tokens" />}
       {tokens.error && <ProblemNote error={asApiError(tokens.error)} />}
       {tokens.data && shown.length === 0 && (
         <Empty title="No API tokens">
-          <p>A token lets terraform, CI or a script use this organisation without anybody's password.</p>
+          <p>API tokens let Terraform, CI jobs and scripts access this organization without a user's password.</p>
         </Empty>
       )}
       {shown.length > 0 && (
-        <Table label="API tokens" head={["For", "Role", "Cluster", "Expires", "Age", ""]}>
+        <Table label="API tokens" head={["Description", "Role", "Cluster", "Expires", "Age", ""]}>
           {shown.map((token) => (
             <tr key={token.id}>
               <th scope="row">
@@ -109,7 +109,7 @@ function Administered({ org }: { org: string }) {
               <td>{token.role}</td>
               <td>
                 {token.cluster
-                  ? (clusters.find((one) => one.id === token.cluster)?.name ?? "one that is gone")
+                  ? (clusters.find((one) => one.id === token.cluster)?.name ?? "deleted cluster")
                   : "all"}
               </td>
               <td>
@@ -128,7 +128,7 @@ function Administered({ org }: { org: string }) {
                 <ConfirmDialog
                   title={`Delete the token “${token.description}”?`}
                   trigger={
-                    <Button look="quiet" icon="trash" aria-label={`Delete the token ${token.description}`}>
+                    <Button variant="quiet" icon="trash" aria-label={`Delete the token ${token.description}`}>
                       Delete
                     </Button>
                   }
@@ -139,7 +139,7 @@ function Administered({ org }: { org: string }) {
                     await refresh();
                   }}
                 >
-                  Whatever uses it is refused from then on.
+                  Requests that use this token will be rejected.
                 </ConfirmDialog>
               </td>
             </tr>

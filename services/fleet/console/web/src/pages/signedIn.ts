@@ -1,3 +1,3 @@
-/** What everybody sees first once they are signed in, loaded together. */
+/** The first pages shown after signing in, bundled into one chunk. */
 export { Clusters } from "./Clusters";
 export { OrganizationLayout, Shell } from "./Shell";

@@ -1,6 +1,6 @@
 /**
- * The console's own building blocks: plain elements with our classes and the accessibility they need.
- * What takes more than an element (dialogs, menus, toasts) is in `overlays.tsx`.
+ * Basic components: plain HTML elements with the console's CSS classes and accessibility attributes. Dialogs, menus and
+ * toasts are in `overlays.tsx`.
  */
 
 import {
@@ -13,27 +13,27 @@ import {
   useState,
 } from "react";
 import type { ApiError } from "../api/http";
-import { age } from "../kube/show";
+import { age } from "../kube/format";
 import { useNow } from "./clock";
 import { Icon, type IconName } from "./icons";
 import { FieldErrors, type Submit, useFieldError } from "./submit";
 import type { Tone } from "./tone";
 
 type ButtonProps = ButtonHTMLAttributes<HTMLButtonElement> & {
-  look?: "plain" | "primary" | "danger" | "quiet";
+  variant?: "plain" | "primary" | "danger" | "quiet";
   icon?: IconName;
-  /** Something is under way because of it: it stays focused, and does nothing. */
+  /** The button's action is in progress. The button keeps focus but ignores clicks. */
   busy?: boolean;
 };
 
-export function Button({ look = "plain", icon, busy, children, className, onClick, ...rest }: ButtonProps) {
+export function Button({ variant = "plain", icon, busy, children, className, onClick, ...rest }: ButtonProps) {
   return (
     <button
       type="button"
       {...rest}
-      className={`button ${look} ${className ?? ""}`}
+      className={`button ${variant} ${className ?? ""}`}
       aria-busy={busy || undefined}
-      // Not `disabled`, which would drop the focus of whoever works by keyboard.
+      // `disabled` would make keyboard users lose focus.
       aria-disabled={busy || undefined}
       onClick={(event) => (busy ? event.preventDefault() : onClick?.(event))}
     >
@@ -45,7 +45,7 @@ export function Button({ look = "plain", icon, busy, children, className, onClic
 
 type FormProps = { form: Submit; className?: string; buttons: ReactNode; children: ReactNode };
 
-/** A form: its fields, what went wrong the last time (at the fields it is about, and in words), its buttons. */
+/** Renders a form's fields, its last error (at the affected fields and as a summary), and its buttons. */
 export function Form({ form, className, buttons, children }: FormProps) {
   return (
     <form onSubmit={form.onSubmit} className={className}>
@@ -58,7 +58,7 @@ export function Form({ form, className, buttons, children }: FormProps) {
 
 type FieldProps = { label: string; hint?: ReactNode; compact?: boolean };
 
-/** What every field has: a label, a hint, and in its place what the server says is wrong. */
+/** Provides a field's label and hint. A validation error from the server replaces the hint. */
 function useField(name: string | undefined, { label, hint, compact }: FieldProps) {
   const id = useId();
   const error = useFieldError(name);
@@ -67,7 +67,7 @@ function useField(name: string | undefined, { label, hint, compact }: FieldProps
       <label htmlFor={id}>{label}</label>
       {input}
       {(error || hint) && (
-        <p id={`${id}-hint`} className={error ? "hint wrong" : "hint"}>
+        <p id={`${id}-hint`} className={error ? "hint invalid" : "hint"}>
           {error ?? hint}
         </p>
       )}
@@ -81,7 +81,7 @@ function useField(name: string | undefined, { label, hint, compact }: FieldProps
   return { frame, described };
 }
 
-/** `name` is what the API calls the field, so that a refusal finds it. */
+/** `name` must be the API's field name, so that validation errors appear at this field. */
 export function TextField({ label, hint, ...rest }: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
   const { frame, described } = useField(rest.name, { label, hint });
   return frame(<input autoComplete="off" spellCheck={false} {...rest} {...described} />);
@@ -108,26 +108,26 @@ export function SelectField({
   );
 }
 
-/** A state in a word, with a dot whose colour and shape say how it is. */
-export function Badge({ tone, children, why }: { tone: Tone; children: ReactNode; why?: string | undefined }) {
+/** A state label with a dot whose color and shape indicate the tone. */
+export function Badge({ tone, children, detail }: { tone: Tone; children: ReactNode; detail?: string | undefined }) {
   return (
-    <span className={`badge ${tone}`} title={why}>
+    <span className={`badge ${tone}`} title={detail}>
       <span className="dot" aria-hidden />
       {children}
     </span>
   );
 }
 
-/** The badge of something in a cluster, by what `kube/show.ts` makes of its status. */
-export function StatusBadge({ of }: { of: { tone: Tone; text: string; why?: string | undefined } }) {
+/** Badge for a Kubernetes object's status, as computed by `kube/format.ts`. */
+export function StatusBadge({ of }: { of: { tone: Tone; text: string; detail?: string | undefined } }) {
   return (
-    <Badge tone={of.tone} why={of.why}>
+    <Badge tone={of.tone} detail={of.detail}>
       {of.text}
     </Badge>
   );
 }
 
-/** What went wrong and what to do about it. Read aloud when it appears. */
+/** Shows an error and an optional action. Screen readers announce it when it appears. */
 export function ProblemNote({ error, action }: { error: ApiError; action?: ReactNode }) {
   return (
     <div className="note bad" role="alert">
@@ -162,10 +162,10 @@ export function Empty({ title, children }: { title: string; children?: ReactNode
   );
 }
 
-export function Loading({ what }: { what: string }) {
+export function Loading({ label }: { label: string }) {
   return (
     <div className="loading" role="status">
-      <span className="spinner" aria-hidden /> Loading {what}…
+      <span className="spinner" aria-hidden /> Loading {label}…
     </div>
   );
 }
@@ -185,7 +185,7 @@ export function Card({ title, actions, children }: { title?: string; actions?: R
   );
 }
 
-/** A table that scrolls by itself when the window is narrow. */
+/** A table that scrolls horizontally in narrow windows. */
 export function Table({ label, head, children }: { label: string; head: readonly string[]; children: ReactNode }) {
   return (
     <div className="table-frame">
@@ -217,7 +217,7 @@ export function Age({ of }: { of: string | number | undefined | null }) {
   );
 }
 
-/** Words to be taken elsewhere: a command, a secret, an address. */
+/** Shows text with a copy button, such as a command, a secret or a URL. */
 export function CopyBlock({ text, label, secret }: { text: string; label: string; secret?: boolean }) {
   return (
     <div className="copy-block">
@@ -230,19 +230,19 @@ export function CopyBlock({ text, label, secret }: { text: string; label: string
 }
 
 export function CopyButton({ text, label, children }: { text: string; label: string; children?: ReactNode }) {
-  const [state, setState] = useState<"" | "Copied" | "Select it and copy by hand">("");
+  const [state, setState] = useState<"" | "Copied" | "Select and copy manually">("");
   const timer = useRef<ReturnType<typeof setTimeout>>(undefined);
   return (
     <Button
       icon={state === "Copied" ? "check" : "copy"}
-      look="quiet"
+      variant="quiet"
       aria-label={children ? undefined : `Copy ${label}`}
       onClick={() => {
-        // Without TLS, or without leave, a browser keeps the clipboard to itself.
+        // Browsers deny clipboard access without TLS or without permission.
         const written = navigator.clipboard?.writeText(text) ?? Promise.reject(new Error("no clipboard"));
         written.then(
           () => setState("Copied"),
-          () => setState("Select it and copy by hand"),
+          () => setState("Select and copy manually"),
         );
         clearTimeout(timer.current);
         timer.current = setTimeout(() => setState(""), 2500);
@@ -253,25 +253,25 @@ export function CopyButton({ text, label, children }: { text: string; label: str
   );
 }
 
-/** Gives the browser a text to save as a file. */
+/** Saves `text` as a file through the browser's download mechanism. */
 export function download(name: string, text: string, type: string): void {
   const url = URL.createObjectURL(new Blob([text], { type }));
   const link = document.createElement("a");
   link.href = url;
   link.download = name;
   link.click();
-  // The browser has taken the bytes over by the next turn.
+  // The browser has read the blob by the next turn of the event loop.
   setTimeout(() => URL.revokeObjectURL(url), 1000);
 }
 
-/** A bar that says how far something is. */
+/** A progress bar. `value` is a percentage. */
 export function Progress({ value, label }: { value: number; label: string }) {
   return <progress max={100} value={value} aria-label={label} />;
 }
 
-export function Definitions({ rows, inARow }: { rows: readonly (readonly [string, ReactNode])[]; inARow?: boolean }) {
+export function Definitions({ rows, inline }: { rows: readonly (readonly [string, ReactNode])[]; inline?: boolean }) {
   return (
-    <dl className={inARow ? "definitions in-a-row" : "definitions"}>
+    <dl className={inline ? "definitions inline" : "definitions"}>
       {rows.map(([term, value]) => (
         <div key={term}>
           <dt>{term}</dt>

@@ -1,6 +1,6 @@
 import { useSyncExternalStore } from "react";
 
-/** Ages are shown in seconds at most, and only while the page is looked at. */
+/** Ages have a resolution of one second. Updates pause while the tab is hidden. */
 const TICK_MS = 1000;
 
 let now = Date.now();
@@ -23,7 +23,7 @@ function subscribe(listener: () => void): () => void {
   };
 }
 
-/** The time, once a second, the same for everything on the page. */
+/** Returns the current time, updated once per second and shared by all components. */
 export function useNow(): number {
   return useSyncExternalStore(subscribe, () => now);
 }

@@ -1,4 +1,4 @@
-/** A few line icons of our own, drawn on 16 by 16; a whole icon package would be larger than the console. */
+/** Custom 16×16 line icons. An icon package would be larger than the console itself. */
 
 const paths = {
   anchor: "M8 5.200V14M5.500 7h5M2.500 9.500C3 12.300 5 14 8 14s5-1.700 5.500-4.500M8 5.200a1.600 1.600 0 1 0 0-3.200 1.600 1.600 0 0 0 0 3.200z",

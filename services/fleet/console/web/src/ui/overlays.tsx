@@ -1,10 +1,10 @@
 /**
- * Dialogs, menus and toasts, on Base UI.
+ * Dialogs, menus and toasts, built on Base UI.
  *
- * Base UI, because it has the keyboard and screen-reader behaviour that is hard to get right, comes
- * unstyled and a component at a time (about 50 KB compressed for what is used here), and adds no `<style>`
- * elements once told so: Radix's dialogs and Mantine insert some, which our policy (`style-src 'self'`)
- * would block, and React Aria's components weigh about twice as much.
+ * Base UI provides keyboard and screen reader behavior that is hard to get right. It is unstyled, can be imported per
+ * component (about 50 KB compressed here), and can be configured not to insert `<style>` elements. Radix dialogs and
+ * Mantine insert them, which the content security policy (`style-src 'self'`) would block. React Aria's components are
+ * about twice as large.
  */
 
 import { AlertDialog } from "@base-ui/react/alert-dialog";
@@ -22,15 +22,15 @@ type FormDialogProps = {
   /** The button that opens it. */
   trigger: ReactElement<Record<string, unknown>>;
   submit: string;
-  /** Closes the dialog when it succeeds; what it throws is shown in the dialog, or as a toast if that was closed. */
+  /** The dialog closes on success. Errors appear in the dialog, or as a toast if it was closed in the meantime. */
   onSubmit: (form: FormData) => Promise<void>;
   children: ReactNode;
 };
 
-/** A dialog around a form. Its fields are remade each time it opens. */
+/** A dialog that contains a form. The fields are reset each time it opens. */
 export function FormDialog({ title, trigger, submit, onSubmit, children }: FormDialogProps) {
   const [open, setOpen] = useState(false);
-  const form = useSubmit(onSubmit, () => setOpen(false), sayError);
+  const form = useSubmit(onSubmit, () => setOpen(false), showErrorToast);
   return (
     <Dialog.Root
       open={open}
@@ -49,7 +49,7 @@ export function FormDialog({ title, trigger, submit, onSubmit, children }: FormD
             buttons={
               <div className="dialog-buttons">
                 <Dialog.Close render={<Button>Cancel</Button>} />
-                <Button look="primary" type="submit" busy={form.busy}>
+                <Button variant="primary" type="submit" busy={form.busy}>
                   {submit}
                 </Button>
               </div>
@@ -67,18 +67,18 @@ type ConfirmProps = {
   title: string;
   trigger: ReactElement<Record<string, unknown>>;
   confirm: string;
-  /** Has to be typed first, when what is lost is worth the pause. */
+  /** Text that the user must type to confirm. Use it for actions that destroy important data. */
   typed?: string;
   onConfirm: () => Promise<void>;
   children: ReactNode;
 };
 
-/** Asks before something that cannot be undone. */
+/** Asks for confirmation before an irreversible action. */
 export function ConfirmDialog({ title, trigger, confirm, typed, onConfirm, children }: ConfirmProps) {
   const id = useId();
   const [open, setOpen] = useState(false);
   const [text, setText] = useState("");
-  const form = useSubmit(onConfirm, () => setOpen(false), sayError);
+  const form = useSubmit(onConfirm, () => setOpen(false), showErrorToast);
   const allowed = typed === undefined || text.trim() === typed;
   return (
     <AlertDialog.Root
@@ -100,7 +100,7 @@ export function ConfirmDialog({ title, trigger, confirm, typed, onConfirm, child
             buttons={
               <div className="dialog-buttons">
                 <AlertDialog.Close render={<Button>Cancel</Button>} />
-                <Button look="danger" type="submit" busy={form.busy} disabled={!allowed}>
+                <Button variant="danger" type="submit" busy={form.busy} disabled={!allowed}>
                   {confirm}
                 </Button>
               </div>
@@ -109,7 +109,7 @@ export function ConfirmDialog({ title, trigger, confirm, typed, onConfirm, child
             {typed !== undefined && (
               <div className="field">
                 <label htmlFor={id}>
-                  Type <code>{typed}</code> to go on
+                  Type <code>{typed}</code> to confirm
                 </label>
                 <input
                   id={id}
@@ -134,7 +134,7 @@ export function DropMenu({ trigger, entries }: { trigger: ReactElement<Record<st
     <Menu.Root modal={false}>
       <Menu.Trigger render={trigger} />
       <Menu.Portal>
-        <Menu.Positioner className="menu-place" sideOffset={6} align="end">
+        <Menu.Positioner className="menu-positioner" sideOffset={6} align="end">
           <Menu.Popup className="menu">
             {entries.map((entry, index) => {
               if (entry === "separator") return <Menu.Separator key={index} className="menu-separator" />;
@@ -149,7 +149,7 @@ export function DropMenu({ trigger, entries }: { trigger: ReactElement<Record<st
                 <Menu.Item key={index} className="menu-item" onClick={entry.onSelect}>
                   <span className="menu-check">{entry.checked && <Icon name="check" />}</span>
                   {entry.text}
-                  {entry.checked && <span className="visually-hidden">, chosen</span>}
+                  {entry.checked && <span className="visually-hidden">, selected</span>}
                 </Menu.Item>
               );
             })}
@@ -160,14 +160,14 @@ export function DropMenu({ trigger, entries }: { trigger: ReactElement<Record<st
   );
 }
 
-/** Toasts from anywhere, shown by {@link Toasts}. */
+/** Global toast queue, rendered by {@link Toasts}. */
 const toasts = Toast.createToastManager();
 
-export function say(title: string, description?: string): void {
+export function showToast(title: string, description?: string): void {
   toasts.add({ title, ...(description && { description }), timeout: 5000 });
 }
 
-export function sayError(thrown: unknown): void {
+export function showErrorToast(thrown: unknown): void {
   const error = asApiError(thrown);
   toasts.add({ title: error.title, description: error.detail, type: "bad", priority: "high", timeout: 10_000 });
 }

@@ -7,14 +7,14 @@ import { type Submit, useSubmit } from "./submit";
 afterEach(() => vi.unstubAllGlobals());
 
 test.each([
-  ["stays in a form that is open", true, []],
-  ["is told elsewhere if its form was closed meanwhile", false, ["refused"]],
+  ["is shown in the form while it is open", true, []],
+  ["goes to the fallback handler if the form was closed", false, ["refused"]],
 ])("a failure %s", async (_, isConnected, expected) => {
   vi.stubGlobal("FormData", class {});
-  const told: unknown[] = [];
+  const reported: unknown[] = [];
   let form: Submit | undefined;
   function Page() {
-    form = useSubmit(() => Promise.reject("refused"), undefined, (thrown) => told.push(thrown));
+    form = useSubmit(() => Promise.reject("refused"), undefined, (thrown) => reported.push(thrown));
     return null;
   }
   renderToString(createElement(Page));
@@ -22,5 +22,5 @@ test.each([
   form?.onSubmit({ preventDefault() {}, currentTarget } as FormEvent<HTMLFormElement>);
   currentTarget.isConnected = isConnected;
   await sleep(0);
-  expect(told).toEqual(expected);
+  expect(reported).toEqual(expected);
 });

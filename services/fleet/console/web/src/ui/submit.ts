@@ -1,12 +1,12 @@
-/** What a form does when it is submitted, and what its fields are told when that goes wrong. */
+/** Form submission state and per-field validation errors. */
 
 import { createContext, type FormEvent, useContext, useState } from "react";
 import { type ApiError, asApiError, type FieldProblem } from "../api/http";
 
-/** The faults that the server found, for the fields of the form around. */
+/** The server's validation errors for the enclosing form. */
 export const FieldErrors = createContext<readonly FieldProblem[]>([]);
 
-/** What is wrong with the field called `name`, which is what the API calls it. */
+/** Returns the validation error for the field with the API name `name`, if any. */
 export function useFieldError(name: string | undefined): string | undefined {
   const own = useContext(FieldErrors).filter((one) => one.path[0] === name);
   return own.length > 0 ? own.map((one) => one.detail).join("; ") : undefined;
@@ -14,8 +14,11 @@ export function useFieldError(name: string | undefined): string | undefined {
 
 export type Submit = ReturnType<typeof useSubmit>;
 
-/** A form's submit: one at a time, with what went wrong. `unseen` is told that if the form has left the page. */
-export function useSubmit(action: (form: FormData) => Promise<void>, done?: () => void, unseen?: (thrown: unknown) => void) {
+/**
+ * Runs one submission at a time and tracks its error. If the form has been unmounted, the error goes to
+ * `onDetachedError` instead.
+ */
+export function useSubmit(action: (form: FormData) => Promise<void>, done?: () => void, onDetachedError?: (thrown: unknown) => void) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<ApiError>();
   return {
@@ -31,7 +34,7 @@ export function useSubmit(action: (form: FormData) => Promise<void>, done?: () =
       action(new FormData(form))
         .then(
           () => done?.(),
-          (thrown: unknown) => (unseen && !form.isConnected ? unseen(thrown) : setError(asApiError(thrown))),
+          (thrown: unknown) => (onDetachedError && !form.isConnected ? onDetachedError(thrown) : setError(asApiError(thrown))),
         )
         .finally(() => setBusy(false));
     },

@@ -1,4 +1,4 @@
-/** Dark, light, or as the system says. Kept in this browser; everything else a page knows is on the server. */
+/** The color theme. It is stored in this browser; all other state is stored on the server. */
 
 export type Theme = "system" | "light" | "dark";
 
@@ -9,7 +9,7 @@ export function savedTheme(): Theme {
     const saved = localStorage.getItem(KEY);
     return saved === "light" || saved === "dark" ? saved : "system";
   } catch {
-    return "system"; // storage may be forbidden
+    return "system"; // localStorage may be blocked
   }
 }
 
@@ -18,6 +18,6 @@ export function applyTheme(theme: Theme): void {
   try {
     localStorage.setItem(KEY, theme);
   } catch {
-    // It then lasts until the page is left.
+    // Without storage, the theme lasts until the page is closed.
   }
 }

@@ -1,7 +1,7 @@
-/** What a state means to whoever looks: fine, being worked on, in need of them, or of no concern. */
+/** The visual category of a state: healthy, in progress, needs attention, or neutral. */
 export type Tone = "good" | "busy" | "bad" | "idle";
 
-/** The tone of a state that the REST API names. */
+/** Returns the tone for a state returned by the REST API. */
 export function toneOf(state: string): Tone {
   switch (state) {
     case "ready":

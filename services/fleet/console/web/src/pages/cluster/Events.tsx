@@ -1,15 +1,15 @@
 import { useMemo, useState } from "react";
 import { useCollection } from "../../kube/hooks";
-import { eventTime } from "../../kube/show";
+import { eventTime } from "../../kube/format";
 import type { Event } from "../../kube/types";
 import { Age, Badge, Button, Card, Empty, Table } from "../../ui/basics";
 import { Collection } from "./Collection";
 import { NamespaceSelect, useNamespace } from "./Namespaces";
 
-/** Rows shown at first and added at a time: a table of thousands would be slow to scroll. */
+/** Rows shown initially and added by "Show more". A table with thousands of rows scrolls slowly. */
 const ROWS = 100;
 
-/** What happened in the cluster lately, the newest first; Kubernetes keeps it for an hour. */
+/** Lists the cluster's events, newest first. Kubernetes keeps events for one hour. */
 export function Events() {
   const events = useCollection<Event>("/api/v1/events");
   const namespace = useNamespace();
@@ -33,9 +33,9 @@ export function Events() {
         </label>
       </div>
       <Card>
-        <Collection of={events} what="events" empty={<Empty title="Nothing happened in the last hour" />}>
+        <Collection of={events} label="events" empty={<Empty title="No events in the last hour" />}>
           {sorted.length === 0 ? (
-            <Empty title="No such events in the last hour" />
+            <Empty title="No matching events in the last hour" />
           ) : (
             <Table label="Events" head={["Last seen", "Type", "Reason", "Object", "Message"]}>
               {sorted.slice(0, rows).map((event) => (

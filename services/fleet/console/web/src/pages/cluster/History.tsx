@@ -1,4 +1,4 @@
-/** What a cluster's archive holds, and the three ways back: undo a deletion, fork, restore in place. */
+/** Shows a cluster's restore points and the three ways to use its backup: undelete, fork and restore in place. */
 
 import { useQuery } from "@tanstack/react-query";
 import { useNavigate } from "@tanstack/react-router";
@@ -7,13 +7,13 @@ import * as calls from "../../api/calls";
 import { asApiError } from "../../api/http";
 import type { Restored, RestorePoint } from "../../api/types";
 import { liveOf } from "../../live";
-import { useRights } from "../../session";
+import { usePermissions } from "../../session";
 import { Button, Card, Empty, Loading, Note, ProblemNote, SelectField, Table, TextField } from "../../ui/basics";
 import { FormDialog } from "../../ui/overlays";
 import { SLUG, SLUG_HINT } from "../NewCluster";
 import { useCluster } from "./context";
 
-/** The archive grows without an event that says so. */
+/** Polling interval for restore points, which have no event stream. */
 const REFRESH_MS = 5000;
 const POINT_HINT = "A revision (any resourceVersion), or a time such as 2026-01-02T15:04:05Z.";
 
@@ -21,9 +21,9 @@ const text = (form: FormData, name: string) => String(form.get(name) ?? "").trim
 
 export function History() {
   const { org, cluster } = useCluster();
-  const { developer } = useRights(org);
+  const { developer } = usePermissions(org);
   const [done, setDone] = useState<Restored>();
-  if (cluster.state !== "ready") return <Empty title="The archive is deleted with its cluster" />;
+  if (cluster.state !== "ready") return <Empty title="Backups are deleted together with the cluster" />;
   return (
     <>
       {done && <Outcome of={done} />}
@@ -52,14 +52,14 @@ function Windows() {
     refetchInterval: REFRESH_MS,
   });
   if (error) return <ProblemNote error={asApiError(error)} />;
-  if (!data) return <Loading what="restore points" />;
+  if (!data) return <Loading label="restore points" />;
   return (
     <>
-      {data.failing && <Note tone="bad">New changes cannot be archived at the moment.</Note>}
-      {data.restoring && <Note tone="busy">A restore is under way.</Note>}
-      {data.incomplete && <Note tone="bad">A restore was left half done. Another one mends that.</Note>}
+      {data.failing && <Note tone="bad">Backups are failing. New changes are not being backed up.</Note>}
+      {data.restoring && <Note tone="busy">A restore is in progress.</Note>}
+      {data.incomplete && <Note tone="bad">The last restore did not finish. Run another restore to repair the cluster.</Note>}
       {data.windows.length === 0 ? (
-        <Empty title="Nothing is archived yet" />
+        <Empty title="No backups yet" />
       ) : (
         <Table label="Restore points" head={["From", "To"]}>
           {data.windows.map(({ first, last }) => (
@@ -70,12 +70,12 @@ function Windows() {
           ))}
         </Table>
       )}
-      <p className="hint">Every revision and time in between can be restored, and so can the last seconds.</p>
+      <p className="hint">You can restore to any revision or time in these ranges, or to the last few seconds.</p>
     </>
   );
 }
 
-/** The time is shown as the forms take it. */
+/** Shows the time in the format that the restore and fork forms accept. */
 function PointCell({ of }: { of: RestorePoint }) {
   return (
     <td>
@@ -88,29 +88,29 @@ function PointCell({ of }: { of: RestorePoint }) {
 function Outcome({ of }: { of: Restored }) {
   return (
     <Note>
-      Restored from revision {of.point.revision}: {of.written} written, {of.deleted} deleted.{" "}
-      {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left as they are. `}
-      Restoring the whole cluster to revision {of.previous_revision} takes this back, but also drops every other change
+      Restored from revision {of.point.revision}: {of.written} objects written, {of.deleted} deleted.{" "}
+      {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left unchanged. `}
+      To undo this, restore the whole cluster to revision {of.previous_revision}. That also discards all other changes
       made since.
     </Note>
   );
 }
 
-type Reports = { onDone: (restored: Restored) => void };
+type RestoreProps = { onDone: (restored: Restored) => void };
 
-function Undelete({ onDone }: Reports) {
+function Undelete({ onDone }: RestoreProps) {
   const { org, cluster } = useCluster();
   return (
     <Card title="Undo a deletion">
-      <p>Brings back one namespace or object, with all that it contained or owned.</p>
+      <p>Restores a deleted namespace or object, including everything it contained or owned.</p>
       <FormDialog
         title="Undo a deletion"
         trigger={<Button>Undelete</Button>}
-        submit="Bring back"
+        submit="Restore object"
         onSubmit={async (form) => {
           const namespace = text(form, "namespace");
-          const what = { resource: text(form, "resource"), name: text(form, "name"), ...(namespace && { namespace }) };
-          onDone(await calls.undelete(org, cluster.id, what));
+          const target = { resource: text(form, "resource"), name: text(form, "name"), ...(namespace && { namespace }) };
+          onDone(await calls.undelete(org, cluster.id, target));
         }}
       >
         <TextField
@@ -118,10 +118,10 @@ function Undelete({ onDone }: Reports) {
           name="resource"
           required
           autoFocus
-          hint="Such as namespace or deployment; a custom resource as PLURAL.GROUP."
+          hint="For example, namespace or deployment. Use PLURAL.GROUP for a custom resource."
         />
         <TextField label="Name" name="name" required />
-        <TextField label="Namespace" name="namespace" hint="The one that it was in, if any." />
+        <TextField label="Namespace" name="namespace" hint="The namespace of the deleted object, if it had one." />
       </FormDialog>
     </Card>
   );
@@ -132,15 +132,15 @@ function Fork() {
   const navigate = useNavigate();
   return (
     <Card title="Fork">
-      <p>Makes a new cluster of one replica with this one's objects, but without its nodes, tokens and webhooks.</p>
+      <p>Creates a single-replica cluster with a copy of this cluster's objects, except nodes, tokens and webhooks.</p>
       <FormDialog
         title={`Fork ${cluster.name}`}
         trigger={<Button>Fork cluster</Button>}
         submit="Fork"
         onSubmit={async (form) => {
-          const made = await calls.fork(org, { source: cluster.id, name: text(form, "name"), point: text(form, "point") });
-          liveOf(org).put({ type: "cluster", value: made.cluster });
-          await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: made.cluster.name } });
+          const forked = await calls.fork(org, { source: cluster.id, name: text(form, "name"), point: text(form, "point") });
+          liveOf(org).put({ type: "cluster", value: forked.cluster });
+          await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: forked.cluster.name } });
         }}
       >
         <TextField label="Name" name="name" required autoFocus pattern={SLUG} maxLength={40} title={SLUG_HINT} />
@@ -151,27 +151,27 @@ function Fork() {
 }
 
 const rbac = [
-  { value: "", text: "Stay as they are now" },
-  { value: "yes", text: "Go back too, including revoked rights" },
+  { value: "", text: "Keep the current ones" },
+  { value: "yes", text: "Restore them, including revoked permissions" },
 ];
 
-function Restore({ onDone }: Reports) {
+function Restore({ onDone }: RestoreProps) {
   const { org, cluster } = useCluster();
   return (
     <Card title="Restore">
-      <p>Takes the whole cluster back: what was made since is deleted. Nodes, tokens and keys stay as they are.</p>
+      <p>Rolls back the whole cluster and deletes objects created since. Nodes, tokens and keys are not changed.</p>
       <FormDialog
         title={`Restore ${cluster.name}`}
-        trigger={<Button look="danger">Restore cluster</Button>}
+        trigger={<Button variant="danger">Restore cluster</Button>}
         submit="Restore"
         onSubmit={async (form) => {
-          const asked = { point: text(form, "point"), with_rbac: form.get("with_rbac") === "yes" };
-          onDone(await calls.restore(org, cluster.id, asked));
+          const body = { point: text(form, "point"), with_rbac: form.get("with_rbac") === "yes" };
+          onDone(await calls.restore(org, cluster.id, body));
         }}
       >
         <TextField label="Revision or time" name="point" required autoFocus hint={POINT_HINT} />
         <SelectField label="Roles and bindings" name="with_rbac" options={rbac} />
-        <TextField label={`Type ${cluster.name} to go on`} required pattern={cluster.name} title={cluster.name} />
+        <TextField label={`Type ${cluster.name} to confirm`} required pattern={cluster.name} title={cluster.name} />
       </FormDialog>
     </Card>
   );

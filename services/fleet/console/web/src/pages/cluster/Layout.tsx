@@ -1,4 +1,4 @@
-/** What the pages of a cluster have in common: its name and state, the way between them, its own API. */
+/** Layout of a cluster's pages: name, state, tabs, and the context for its Kubernetes API. */
 
 import { Link, Outlet, useMatch, useNavigate, useParams } from "@tanstack/react-router";
 import { useEffect, useMemo, useRef } from "react";
@@ -6,23 +6,23 @@ import * as calls from "../../api/calls";
 import type { Operation } from "../../api/types";
 import { KubeCluster, KubeContext } from "../../kube/hooks";
 import { findCluster, operationsOf, useLive } from "../../live";
-import { useRights } from "../../session";
+import { usePermissions } from "../../session";
 import { Button, Empty, Note, Progress } from "../../ui/basics";
-import { sayError } from "../../ui/overlays";
-import { Labels, StateOf } from "../Clusters";
+import { showErrorToast } from "../../ui/overlays";
+import { Labels, ClusterState } from "../Clusters";
 import { ClusterContext } from "./context";
 
 export function ClusterLayout() {
   const { org, cluster: name } = useParams({ from: "/app/o/$org/clusters/$cluster" });
   const live = useLive(org);
   const navigate = useNavigate();
-  // A cluster keeps its id when its name changes, here or in another window; the page then follows it.
-  const seen = useRef<string>(undefined);
+  // Remember the cluster's ID, so the page can follow a rename made here or in another window.
+  const lastId = useRef<string>(undefined);
   const named = findCluster(live, name);
-  const cluster = named ?? (seen.current ? live.shown.clusters.get(seen.current) : undefined);
+  const cluster = named ?? (lastId.current ? live.shown.clusters.get(lastId.current) : undefined);
   useEffect(() => {
     if (!cluster) return;
-    seen.current = cluster.id;
+    lastId.current = cluster.id;
     if (cluster.name !== name && cluster.id !== name) {
       void navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: cluster.name }, replace: true });
     }
@@ -30,17 +30,17 @@ export function ClusterLayout() {
   const inPod = useMatch({ from: "/app/o/$org/clusters/$cluster/pods/$namespace/$pod", shouldThrow: false });
   const id = cluster?.id;
   const kube = useMemo(() => (id ? new KubeCluster(calls.proxyUrl(org, id)) : undefined), [org, id]);
-  const going = cluster?.state === "deleting";
+  const deleting = cluster?.state === "deleting";
   useEffect(() => {
-    if (going) kube?.pause();
-  }, [going, kube]);
+    if (deleting) kube?.pause();
+  }, [deleting, kube]);
   useEffect(() => () => kube?.pause(), [kube]);
   const context = useMemo(() => (cluster ? { org, cluster } : undefined), [org, cluster]);
   if (!cluster || !kube || !context) {
     return (
       <main id="content" className="narrow">
-        <Empty title={seen.current ? `The cluster ${name} is gone` : `There is no cluster ${name}`}>
-          <p>{seen.current ? "It was deleted." : `It may have been deleted or renamed, or it is not in ${org}.`}</p>
+        <Empty title={lastId.current ? `Cluster ${name} was deleted` : `Cluster ${name} not found`}>
+          <p>{lastId.current ? "It no longer exists." : `It may have been deleted or renamed, or it is not in ${org}.`}</p>
           <Link to="/o/$org/clusters" params={{ org }} className="button">
             All clusters
           </Link>
@@ -59,10 +59,10 @@ export function ClusterLayout() {
       </p>
       <div className="page-head">
         <h1>{cluster.name}</h1>
-        <StateOf cluster={cluster} operation={operations[0]} />
+        <ClusterState cluster={cluster} operation={operations[0]} />
         <Labels of={cluster} />
       </div>
-      <Running org={org} operations={operations} />
+      <OperationNotes org={org} operations={operations} />
       <nav className="tabs" aria-label={`Pages of ${cluster.name}`}>
         <Link to="/o/$org/clusters/$cluster" params={params} activeOptions={{ exact: true }}>
           Overview
@@ -73,7 +73,7 @@ export function ClusterLayout() {
         <Link
           to="/o/$org/clusters/$cluster/workloads"
           params={params}
-          // A pod is looked at on the way from there.
+          // Pod pages belong to the Workloads tab.
           {...(inPod && { "aria-current": "page" })}
         >
           Workloads
@@ -87,13 +87,13 @@ export function ClusterLayout() {
       </nav>
       <ClusterContext value={context}>
         <KubeContext value={kube}>
-          {/* Until it serves there is nobody to ask about nodes and pods. */}
+          {/* The cluster's API cannot be queried until creation has finished. */}
           {cluster.state === "creating" ? (
-            <Empty title="The cluster is being made">
-              <p>This takes a second or two; the page goes on by itself.</p>
+            <Empty title="The cluster is being created">
+              <p>This takes a second or two. The page updates automatically.</p>
             </Empty>
           ) : (
-            // What a page remembers of one cluster must not be shown for the next.
+            // Reset page state when switching to another cluster.
             <Outlet key={cluster.id} />
           )}
         </KubeContext>
@@ -102,7 +102,7 @@ export function ClusterLayout() {
   );
 }
 
-const words: Record<string, string> = {
+const operationLabels: Record<string, string> = {
   "cluster.create": "Creating the cluster",
   "cluster.delete": "Deleting the cluster",
   "nodepool.create": "Creating a node pool",
@@ -112,11 +112,11 @@ const words: Record<string, string> = {
   "nodepool.delete": "Deleting a node pool",
 };
 
-/** What is being done to the cluster, and what went wrong the last time. */
-function Running({ org, operations }: { org: string; operations: Operation[] }) {
-  const { developer } = useRights(org);
+/** Shows the cluster's running operations and its most recent failure. */
+function OperationNotes({ org, operations }: { org: string; operations: Operation[] }) {
+  const { developer } = usePermissions(org);
   const running = operations.filter((one) => one.state === "running");
-  // Of what has failed only the newest, and only if nothing of its kind was done since.
+  // Show only the newest failure, and only if no operation of the same kind has started since.
   const failed = operations.find((one, index) => one.state === "failed" && !operations.slice(0, index).some((it) => it.kind === one.kind));
   return (
     <>
@@ -124,12 +124,12 @@ function Running({ org, operations }: { org: string; operations: Operation[] }) 
         <Note key={one.id} tone="busy">
           <div className="operation">
             <span>
-              {words[one.kind] ?? one.kind}
+              {operationLabels[one.kind] ?? one.kind}
               {one.message && `: ${one.message}`}
             </span>
-            <Progress value={one.progress} label={words[one.kind] ?? one.kind} />
+            <Progress value={one.progress} label={operationLabels[one.kind] ?? one.kind} />
             {developer && one.kind.startsWith("nodepool.") && one.kind !== "nodepool.delete" && (
-              <Button onClick={() => void calls.cancelOperation(org, one.id).catch(sayError)}>
+              <Button onClick={() => void calls.cancelOperation(org, one.id).catch(showErrorToast)}>
                 Cancel
               </Button>
             )}
@@ -138,7 +138,7 @@ function Running({ org, operations }: { org: string; operations: Operation[] }) 
       ))}
       {failed && (
         <Note tone="bad">
-          {words[failed.kind] ?? failed.kind} failed: {failed.message}
+          {operationLabels[failed.kind] ?? failed.kind} failed: {failed.message}
         </Note>
       )}
     </>

@@ -3,10 +3,10 @@ import { useKube } from "../../kube/hooks";
 import { LogFollower, MAX_LINES } from "../../kube/logs";
 import { Button, ProblemNote } from "../../ui/basics";
 
-/** Within so many pixels of its end, a log is being followed. */
-const NEAR = 24;
+/** Auto-scroll stays on while the view is within this many pixels of the end of the log. */
+const FOLLOW_THRESHOLD_PX = 24;
 
-/** A container's log that grows while it is looked at, and stays where the reader has scrolled to. */
+/** Streams a container's log. Keeps the scroll position when the user has scrolled up. */
 export function Logs({ path, name, live }: { path: string; name: string; live: boolean }) {
   const { base } = useKube();
   const stillLive = useRef(live);
@@ -26,19 +26,19 @@ export function Logs({ path, name, live }: { path: string; name: string; live: b
     <>
       <div className="bar">
         <span className={`log-state ${log.phase}`} role="status">
-          {words[log.phase]}
+          {phaseLabels[log.phase]}
         </span>
         <label className="check">
           <input type="checkbox" checked={times} onChange={(event) => setTimes(event.target.checked)} />
-          Times
+          Timestamps
         </label>
         <label className="check">
           <input type="checkbox" checked={wrap} onChange={(event) => setWrap(event.target.checked)} />
-          Wrap
+          Wrap lines
         </label>
         {!atEnd && (
-          <Button look="quiet" icon="chevron" onClick={() => setAtEnd(true)}>
-            To the newest
+          <Button variant="quiet" icon="chevron" onClick={() => setAtEnd(true)}>
+            Jump to latest
           </Button>
         )}
       </div>
@@ -48,15 +48,15 @@ export function Logs({ path, name, live }: { path: string; name: string; live: b
         className={wrap ? "log wrap" : "log"}
         role="log"
         aria-label={`Log of ${name}`}
-        // New lines a second are not to be read aloud over everything else.
+        // Screen readers should not announce every new line.
         aria-live="off"
         tabIndex={0}
         onScroll={(event) => {
           const { scrollHeight, scrollTop, clientHeight } = event.currentTarget;
-          setAtEnd(scrollHeight - scrollTop - clientHeight < NEAR);
+          setAtEnd(scrollHeight - scrollTop - clientHeight < FOLLOW_THRESHOLD_PX);
         }}
       >
-        {log.cut && <div className="log-line quiet-text">Only the last {MAX_LINES} lines are kept here.</div>}
+        {log.truncated && <div className="log-line quiet-text">Only the last {MAX_LINES} lines are kept here.</div>}
         {log.lines.map((line) => (
           <div key={line.number} className="log-line">
             {times && <span className="log-time">{line.time.slice(0, 23)}</span>}
@@ -64,16 +64,16 @@ export function Logs({ path, name, live }: { path: string; name: string; live: b
           </div>
         ))}
         {log.lines.length === 0 && log.phase !== "failed" && (
-          <div className="log-line quiet-text">{log.phase === "ended" ? "It said nothing." : "Nothing said yet."}</div>
+          <div className="log-line quiet-text">{log.phase === "ended" ? "No output." : "No output yet."}</div>
         )}
       </div>
     </>
   );
 }
 
-const words = {
+const phaseLabels = {
   connecting: "Connecting…",
   following: "Following live",
   ended: "Ended",
-  failed: "Not reachable; trying again",
+  failed: "Disconnected, retrying",
 } as const;

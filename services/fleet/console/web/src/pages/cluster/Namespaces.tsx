@@ -3,7 +3,7 @@ import { useCollection } from "../../kube/hooks";
 import type { KubeObject } from "../../kube/types";
 import { SelectField } from "../../ui/basics";
 
-/** The namespace chosen in the address, so that a link and the back button keep it; `undefined`: all. */
+/** Returns the selected namespace, or `undefined` for all. It is kept in the URL for links and the back button. */
 export function useNamespace(): string | undefined {
   return useSearch({ strict: false }).namespace;
 }

@@ -4,10 +4,10 @@ import { Fragment, useMemo } from "react";
 import * as calls from "../../api/calls";
 import type { MachineType, NodePool } from "../../api/types";
 import { useCollection } from "../../kube/hooks";
-import { bytes, memory, nodeAddress, nodeStatus } from "../../kube/show";
+import { bytes, memory, nodeAddress, nodeStatus } from "../../kube/format";
 import type { Node, Pod } from "../../kube/types";
 import { liveOf, poolsOf, useLive } from "../../live";
-import { useRights } from "../../session";
+import { usePermissions } from "../../session";
 import { Age, Badge, Button, Card, Empty, SelectField, StatusBadge, Table, TextField } from "../../ui/basics";
 import { ConfirmDialog, FormDialog } from "../../ui/overlays";
 import { toneOf } from "../../ui/tone";
@@ -20,7 +20,7 @@ const MAX_POOL = 1000;
 
 export function Nodes() {
   const { org, cluster } = useCluster();
-  const { developer } = useRights(org);
+  const { developer } = usePermissions(org);
   const pools = poolsOf(useLive(org), cluster);
   return (
     <>
@@ -28,8 +28,8 @@ export function Nodes() {
         {pools.length === 0 ? (
           <Empty title="No node pools">
             <p>
-              A node pool is a number of machines that the cloud makes, joins and replaces for you. Machines of your
-              own join with the command on the Overview page.
+              A node pool is a group of cloud machines that are created, joined and replaced automatically. To add your
+              own machine, use the join command on the Overview page.
             </p>
           </Empty>
         ) : (
@@ -52,7 +52,7 @@ function PoolRows({ pool, developer }: { pool: NodePool; developer: boolean }) {
       <tr>
         <th scope="row">{pool.name}</th>
         <td>
-          <Badge tone={toneOf(pool.state)} why={pool.message ?? undefined}>
+          <Badge tone={toneOf(pool.state)} detail={pool.message ?? undefined}>
             {pool.state}
           </Badge>
           {pool.message && <div className="hint">{pool.message}</div>}
@@ -78,7 +78,7 @@ function PoolRows({ pool, developer }: { pool: NodePool; developer: boolean }) {
         <tr key={machine.id} className="sub-row">
           <td>{machine.name}</td>
           <td>
-            <Badge tone={toneOf(machine.state)} why={machine.message ?? undefined}>
+            <Badge tone={toneOf(machine.state)} detail={machine.message ?? undefined}>
               {machine.state}
             </Badge>
             {machine.message && <div className="hint">{machine.message}</div>}
@@ -124,7 +124,7 @@ function CreatePool() {
             : [{ value: "", text: "Default" }]
         }
       />
-      <TextField label="Labels of its nodes" name="labels" hint="Such as tier=front, disk=ssd; may stay empty." />
+      <TextField label="Node labels" name="labels" hint="Optional. For example: tier=front, disk=ssd" />
     </FormDialog>
   );
 }
@@ -139,7 +139,7 @@ function ResizePool({ pool }: { pool: NodePool }) {
     <FormDialog
       title={`Resize ${pool.name}`}
       trigger={
-        <Button look="quiet" icon="resize" disabled={pool.state === "deleting"} aria-label={`Resize ${pool.name}`}>
+        <Button variant="quiet" icon="resize" disabled={pool.state === "deleting"} aria-label={`Resize ${pool.name}`}>
           Resize
         </Button>
       }
@@ -159,7 +159,7 @@ function ResizePool({ pool }: { pool: NodePool }) {
         required
         autoFocus
         defaultValue={pool.size}
-        hint="Fewer: pods are moved away first, then the newest machines go."
+        hint="When scaling down, the newest machines are drained and then deleted."
       />
     </FormDialog>
   );
@@ -171,7 +171,7 @@ function DeletePool({ pool }: { pool: NodePool }) {
     <ConfirmDialog
       title={`Delete the node pool ${pool.name}?`}
       trigger={
-        <Button look="quiet" icon="trash" disabled={pool.state === "deleting"} aria-label={`Delete ${pool.name}`}>
+        <Button variant="quiet" icon="trash" disabled={pool.state === "deleting"} aria-label={`Delete ${pool.name}`}>
           Delete
         </Button>
       }
@@ -181,7 +181,7 @@ function DeletePool({ pool }: { pool: NodePool }) {
         if (operation) liveOf(org).put({ type: "operation", value: operation });
       }}
     >
-      Its machines are drained and deleted. Pods that fit nowhere else wait until there is room.
+      The pool's machines are drained and deleted. Pods that do not fit on other nodes stay pending.
     </ConfirmDialog>
   );
 }
@@ -206,7 +206,7 @@ function NodeList() {
     <Card title="Nodes">
       <Collection
         of={nodes}
-        what="nodes"
+        label="nodes"
         empty={
           <Empty title="No nodes yet">
             <p>

@@ -5,22 +5,22 @@ import * as calls from "../../api/calls";
 import { ApiError, asApiError } from "../../api/http";
 import type { JoinToken, Kubeconfig } from "../../api/types";
 import { useCollection, useKube } from "../../kube/hooks";
-import { nodeStatus, podStatus } from "../../kube/show";
+import { nodeStatus, podStatus } from "../../kube/format";
 import type { Node, Pod } from "../../kube/types";
 import { liveOf } from "../../live";
 import { queryClient } from "../../router";
-import { useRights } from "../../session";
+import { usePermissions } from "../../session";
 import {
   Age, Button, Card, CopyBlock, CopyButton, Definitions, download, ProblemNote, TextField,
 } from "../../ui/basics";
-import { ConfirmDialog, FormDialog, say } from "../../ui/overlays";
+import { ConfirmDialog, FormDialog, showToast } from "../../ui/overlays";
 import { SLUG, SLUG_HINT } from "../NewCluster";
 import { useCluster } from "./context";
 import { labelChanges, parseLabels } from "./labels";
 
 export function Overview() {
   const { org, cluster } = useCluster();
-  const { developer } = useRights(org);
+  const { developer } = usePermissions(org);
   return (
     <div className="columns">
       <Card title="About" actions={developer && <Edit />}>
@@ -29,12 +29,12 @@ export function Overview() {
             ["Kubernetes", cluster.kubernetes_version],
             ["Replicas", String(cluster.replicas)],
             ["IP families", cluster.dual_stack ? "IPv4 and IPv6" : "IPv4"],
-            ["Temperature", [cluster.temperature, cluster.hibernation?.reason].filter(Boolean).join(": ")],
+            ["Activity", [cluster.activity, cluster.hibernation?.reason].filter(Boolean).join(": ")],
             ["Nodes", <NodeCount key="nodes" />],
             ["Pods", <PodCount key="pods" />],
             ["Created", <span key="age"><Age of={cluster.created_at} /> ago</span>],
             ["TLS server name", <code key="name">{cluster.server_name}</code>],
-            ["Id", <code key="id">{cluster.id}</code>],
+            ["ID", <code key="id">{cluster.id}</code>],
           ]}
         />
       </Card>
@@ -48,8 +48,8 @@ export function Overview() {
         ) : (
           <Card title="Access">
             <p>
-              You may look at this cluster. Kubeconfigs, join commands and changes need the role developer in{" "}
-              {org}; an admin can give it to you.
+              You have read-only access to this cluster. Kubeconfigs, join commands and changes require the developer
+              role in {org}. Ask an admin if you need it.
             </p>
           </Card>
         )}
@@ -78,22 +78,22 @@ function PodCount() {
   const bad = pods.items.filter((pod) => podStatus(pod).tone === "bad").length;
   return (
     <Link to="/o/$org/clusters/$cluster/workloads" params={{ org, cluster: cluster.name }}>
-      {pods.items.length === 0 ? "none yet" : `${running} running${bad > 0 ? `, ${bad} in trouble` : ""}`}
+      {pods.items.length === 0 ? "none yet" : `${running} running${bad > 0 ? `, ${bad} failing` : ""}`}
     </Link>
   );
 }
 
-/** Something that is made on request and shown until the page is left. */
-function useMade<T>(make: () => Promise<T>) {
-  const [made, setMade] = useState<T>();
+/** Runs `create` on demand and keeps its result until the user leaves the page. */
+function useCreated<T>(create: () => Promise<T>) {
+  const [created, setCreated] = useState<T>();
   const [error, setError] = useState<ApiError>();
   const [busy, setBusy] = useState(false);
   const run = async (): Promise<T | undefined> => {
     setBusy(true);
     setError(undefined);
     try {
-      const value = await make();
-      setMade(value);
+      const value = await create();
+      setCreated(value);
       return value;
     } catch (thrown) {
       setError(asApiError(thrown));
@@ -102,35 +102,35 @@ function useMade<T>(make: () => Promise<T>) {
       setBusy(false);
     }
   };
-  return { made, error, busy, run };
+  return { created, error, busy, run };
 }
 
 function KubeconfigCard() {
   const { org, cluster } = useCluster();
-  const { made, error, busy, run } = useMade<Kubeconfig>(() => calls.kubeconfig(org, cluster.id));
+  const { created, error, busy, run } = useCreated<Kubeconfig>(() => calls.kubeconfig(org, cluster.id));
   const file = `${cluster.name}.kubeconfig`;
   return (
-    <Card title="Use it with kubectl">
-      <p>A kubeconfig holds a certificate of your own for this cluster. Keep it like a password.</p>
-      {!made && (
-        <Button look="primary" busy={busy} disabled={cluster.state !== "ready"} onClick={() => void run()}>
+    <Card title="Connect with kubectl">
+      <p>A kubeconfig contains your personal client certificate for this cluster. Protect it like a password.</p>
+      {!created && (
+        <Button variant="primary" busy={busy} disabled={cluster.state !== "ready"} onClick={() => void run()}>
           Create kubeconfig
         </Button>
       )}
-      {made && (
+      {created && (
         <>
           <div className="buttons">
-            <Button look="primary" icon="download" onClick={() => download(file, made.kubeconfig, "application/yaml")}>
+            <Button variant="primary" icon="download" onClick={() => download(file, created.kubeconfig, "application/yaml")}>
               Download
             </Button>
-            <CopyButton text={made.kubeconfig} label="kubeconfig">
+            <CopyButton text={created.kubeconfig} label="kubeconfig">
               Copy kubeconfig
             </CopyButton>
           </div>
           <p className="hint">
-            Valid until {new Date(made.expires_at).toLocaleString()}, or until you are removed or may less.
+            Valid until {new Date(created.expires_at).toLocaleString()}, or until you are removed from the organization or your role is reduced.
           </p>
-          <p>Then, where you downloaded it to:</p>
+          <p>Then run this in the download directory:</p>
           <CopyBlock label="the command" text={`export KUBECONFIG=$PWD/${file}\nkubectl get nodes`} />
         </>
       )}
@@ -141,20 +141,20 @@ function KubeconfigCard() {
 
 function JoinCard() {
   const { org, cluster } = useCluster();
-  const { made, error, busy, run } = useMade<JoinToken>(async () => {
+  const { created, error, busy, run } = useCreated<JoinToken>(async () => {
     const token = await calls.createJoinToken(org, cluster.id);
     await queryClient.invalidateQueries({ queryKey: joinTokensKey(cluster.id) });
     return token;
   });
   return (
     <Card title="Join a machine">
-      <p>Any Linux machine that reaches the gateway can be a node, from behind NAT too. Run this on it, as root:</p>
-      {made ? (
+      <p>Any Linux machine that can reach the gateway can be a node, even behind NAT. Run the join command on it as root.</p>
+      {created ? (
         <>
-          <CopyBlock secret label="the join command" text={made.command} />
+          <CopyBlock secret label="the join command" text={created.command} />
           <p className="hint">
-            {made.expires_at ? `Works until ${new Date(made.expires_at).toLocaleString()}.` : "Works for a day."} The
-            machine then shows up under Nodes.
+            {created.expires_at ? `Valid until ${new Date(created.expires_at).toLocaleString()}.` : "Valid for one day."} The
+            machine appears under Nodes once it has joined.
           </p>
         </>
       ) : (
@@ -170,7 +170,7 @@ function JoinCard() {
 
 const joinTokensKey = (cluster: string) => ["join-tokens", cluster];
 
-/** The tokens that still let a machine in, so that one that went astray can be ended. */
+/** Lists the valid join tokens, so that a leaked one can be revoked. */
 function JoinTokens() {
   const { org, cluster } = useCluster();
   const key = joinTokensKey(cluster.id);
@@ -194,7 +194,7 @@ function JoinTokens() {
           <ConfirmDialog
             title={`Delete the join token ${token.id}?`}
             trigger={
-              <Button look="quiet" icon="trash" aria-label={`Delete the join token ${token.id}`}>
+              <Button variant="quiet" icon="trash" aria-label={`Delete the join token ${token.id}`}>
                 Delete
               </Button>
             }
@@ -204,7 +204,7 @@ function JoinTokens() {
               await queryClient.invalidateQueries({ queryKey: key });
             }}
           >
-            No further machine can join with it. Nodes that have joined stay.
+            Machines can no longer join with this token. Existing nodes are not affected.
           </ConfirmDialog>
         </li>
       ))}
@@ -217,8 +217,8 @@ function Edit() {
   const navigate = useNavigate();
   return (
     <FormDialog
-      title={`Change ${cluster.name}`}
-      trigger={<Button look="quiet">Rename, label</Button>}
+      title={`Edit ${cluster.name}`}
+      trigger={<Button variant="quiet">Edit</Button>}
       submit="Save"
       onSubmit={async (form) => {
         const name = String(form.get("name")).trim();
@@ -229,7 +229,7 @@ function Edit() {
         });
         liveOf(org).put({ type: "cluster", value: changed });
         if (changed.name !== cluster.name) {
-          say("Renamed", "Kubeconfigs in use keep working.");
+          showToast("Cluster renamed", "Existing kubeconfigs keep working.");
           await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: changed.name }, replace: true });
         }
       }}
@@ -243,7 +243,7 @@ function Edit() {
         pattern={SLUG}
         maxLength={40}
         title={SLUG_HINT}
-        hint="Kubeconfigs in use keep working."
+        hint="Existing kubeconfigs keep working."
       />
       <TextField
         label="Labels"
@@ -251,7 +251,7 @@ function Edit() {
         defaultValue={Object.entries(cluster.labels ?? {})
           .map(([key, value]) => `${key}=${value}`)
           .join(", ")}
-        hint="Such as team=payments, stage=test; separated by commas."
+        hint="Comma-separated. For example: team=payments, stage=test"
       />
     </FormDialog>
   );
@@ -262,18 +262,18 @@ function DeleteCard() {
   const kube = useKube();
   return (
     <Card title="Delete">
-      <p>Ends the control plane and destroys its keys. Node pools and load balancers are removed first.</p>
+      <p>Deletes the control plane and destroys its keys. Node pools and load balancers are removed first.</p>
       <ConfirmDialog
         title={`Delete the cluster ${cluster.name}?`}
         trigger={
-          <Button look="danger" icon="trash" disabled={cluster.state === "deleting"}>
+          <Button variant="danger" icon="trash" disabled={cluster.state === "deleting"}>
             Delete cluster
           </Button>
         }
-        confirm="Delete for good"
+        confirm="Delete permanently"
         typed={cluster.name}
         onConfirm={async () => {
-          // Its watches end before the page is told why, and would be asked for again, in vain.
+          // Deletion closes the watches before the page sees the new state. Pause them to avoid failing retries.
           kube.pause();
           const operation = await calls.deleteCluster(org, cluster.id).catch((error: unknown) => {
             kube.resume();
@@ -281,13 +281,13 @@ function DeleteCard() {
           });
           const live = liveOf(org);
           if (operation) live.put({ type: "operation", value: operation });
-          // Unless the stream was faster than the answer, and it is gone already.
-          const seen = live.snapshot().shown.clusters.get(cluster.id);
-          if (seen) live.put({ type: "cluster", value: { ...seen, state: "deleting" } });
+          // The event stream may have removed the cluster before this response arrived.
+          const current = live.snapshot().shown.clusters.get(cluster.id);
+          if (current) live.put({ type: "cluster", value: { ...current, state: "deleting" } });
         }}
       >
-        Everything in it is lost: its objects, its secrets, the machines of its node pools. Machines you joined
-        yourself stay, with nothing to do.
+        All objects, secrets and node pool machines of this cluster are permanently deleted. Machines that you joined
+        yourself are not deleted, but no longer receive work.
       </ConfirmDialog>
     </Card>
   );

@@ -1,14 +1,14 @@
 import { Link, useParams } from "@tanstack/react-router";
 import { useState } from "react";
 import { useCollection } from "../../kube/hooks";
-import { eventTime, hasRun, podReady, podRestarts, podStatus } from "../../kube/show";
+import { eventTime, hasRun, podReady, podRestarts, podStatus } from "../../kube/format";
 import type { Event, Pod } from "../../kube/types";
 import { Age, Card, Definitions, Empty, Loading, ProblemNote, SelectField, StatusBadge, Table } from "../../ui/basics";
 import { useCluster } from "./context";
 import { EventRow } from "./Events";
 import { Logs } from "./Logs";
 
-/** One pod: how it is, what happened to it, and what it says. */
+/** Shows one pod's status, log and events. */
 export function PodPage() {
   const { org, cluster } = useCluster();
   const { namespace, pod: name } = useParams({ from: "/app/o/$org/clusters/$cluster/pods/$namespace/$pod" });
@@ -21,10 +21,10 @@ export function PodPage() {
   const container = chosen ?? pod?.spec?.containers?.[0]?.name;
   if (!pod) {
     if (pods.error) return <ProblemNote error={pods.error} />;
-    if (pods.phase === "loading") return <Loading what={name} />;
+    if (pods.phase === "loading") return <Loading label={name} />;
     return (
-      <Empty title={`There is no pod ${name} in ${namespace}`}>
-        <p>It may have been replaced by another.</p>
+      <Empty title={`Pod ${name} not found in ${namespace}`}>
+        <p>It may have been replaced by another pod.</p>
         <Link to="/o/$org/clusters/$cluster/workloads" params={{ org, cluster: cluster.name }} className="button">
           Workloads
         </Link>
@@ -38,10 +38,10 @@ export function PodPage() {
         <h2>{name}</h2>
         <StatusBadge of={status} />
       </div>
-      {status.tone === "bad" && status.why && <p className="hint">{status.why}</p>}
+      {status.tone === "bad" && status.detail && <p className="hint">{status.detail}</p>}
       <Card>
         <Definitions
-          inARow
+          inline
           rows={[
             ["Namespace", namespace],
             ["Ready", podReady(pod)],
@@ -74,7 +74,7 @@ export function PodPage() {
             live={!["Succeeded", "Failed"].includes(pod.status?.phase ?? "")}
           />
         ) : (
-          <Empty title="It has not started yet, so there is nothing to read" />
+          <Empty title="No log yet: the container has not started" />
         )}
       </Card>
       <PodEvents namespace={namespace} name={name} uid={pod.metadata.uid} />
@@ -87,7 +87,7 @@ function PodEvents({ namespace, name, uid }: { namespace: string; name: string; 
   const events = useCollection<Event>(
     `/api/v1/namespaces/${encodeURIComponent(namespace)}/events?fieldSelector=${selector}`,
   );
-  // A StatefulSet's pods follow one another under one name.
+  // Filter by UID, because a StatefulSet's replacement pods reuse the same name.
   const own = events.items.filter((one) => one.involvedObject?.uid === uid).sort((a, b) => eventTime(b) - eventTime(a));
   if (own.length === 0) return null;
   return (

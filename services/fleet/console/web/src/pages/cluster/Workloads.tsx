@@ -1,4 +1,4 @@
-/** Deployments, StatefulSets, DaemonSets and Jobs with their pods, and Services, as they are this second. */
+/** Lists Deployments, StatefulSets, DaemonSets and Jobs with their pods, and Services, with live updates. */
 
 import { Link } from "@tanstack/react-router";
 import { Fragment, useMemo, useState } from "react";
@@ -6,7 +6,7 @@ import { useCollection } from "../../kube/hooks";
 import { podsByWorkload } from "../../kube/owners";
 import {
   externalAddress, images, podReady, podRestarts, podStatus, servicePorts, type WorkloadKind, workloadStatus,
-} from "../../kube/show";
+} from "../../kube/format";
 import type { KubeObject, Pod, Service, Workload } from "../../kube/types";
 import { Age, Badge, Card, Empty, StatusBadge, Table } from "../../ui/basics";
 import { Icon } from "../../ui/icons";
@@ -46,9 +46,9 @@ export function Workloads() {
         <NamespaceSelect to="/o/$org/clusters/$cluster/workloads" />
       </div>
       {settled && nothing && !deployments.error && (
-        <Empty title={namespace ? `Nothing runs in ${namespace}` : "Nothing runs here yet"}>
+        <Empty title={namespace ? `No workloads in ${namespace}` : "No workloads yet"}>
           <p>
-            Start something: <code>kubectl create deployment web --image=… --replicas=3</code>
+            Create one: <code>kubectl create deployment web --image=… --replicas=3</code>
           </p>
         </Empty>
       )}
@@ -56,11 +56,11 @@ export function Workloads() {
         const of = snapshots[index];
         if (!of) return null;
         const items = inNamespace(of.items);
-        // What is not used takes no room, unless something is wrong with it.
+        // Hide kinds that have no objects, unless there is an error to show.
         if (items.length === 0 && !of.error && (of.phase !== "loading" || kind !== "Deployment")) return null;
         return (
           <Card key={kind} title={title}>
-            <Collection of={of} what={title} empty={null}>
+            <Collection of={of} label={title} empty={null}>
               <Table label={title} head={["Name", "Namespace", "State", kind === "Job" ? "Done" : "Ready", "Images", "Age"]}>
                 {items.map((workload) => (
                   <WorkloadRows
@@ -84,19 +84,19 @@ export function Workloads() {
           </Table>
         </Card>
       )}
-      <Services items={inNamespace(services.items).filter(notTheApi)} />
+      <Services items={inNamespace(services.items).filter(isUserService)} />
     </>
   );
 }
 
-/** Every cluster has the Service `kubernetes`; that it is there says nothing. */
-const notTheApi = ({ metadata }: Service) => metadata.namespace !== "default" || metadata.name !== "kubernetes";
+/** Filters out the `kubernetes` Service, which every cluster has. */
+const isUserService = ({ metadata }: Service) => metadata.namespace !== "default" || metadata.name !== "kubernetes";
 
 function Services({ items }: { items: Service[] }) {
   if (items.length === 0) return null;
   return (
     <Card title="Services">
-      <Table label="Services" head={["Name", "Namespace", "Type", "Inside", "Outside", "Ports", "Age"]}>
+      <Table label="Services" head={["Name", "Namespace", "Type", "Cluster IP", "External address", "Ports", "Age"]}>
         {items.map((service) => {
           const outside = externalAddress(service);
           return (
@@ -145,7 +145,7 @@ function WorkloadRows({ kind, workload, pods }: { kind: WorkloadKind; workload: 
           <StatusBadge of={status} />
         </td>
         <td>
-          {status.ready}/{status.wanted}
+          {status.ready}/{status.desired}
         </td>
         <td className="long">{images(workload)}</td>
         <td>
@@ -155,7 +155,7 @@ function WorkloadRows({ kind, workload, pods }: { kind: WorkloadKind; workload: 
       {open && sorted.map((pod) => <PodRow key={pod.metadata.uid} pod={pod} inset />)}
       {open && sorted.length === 0 && (
         <tr className="sub-row">
-          <td colSpan={6}>No pods{status.why ? `: ${status.why}` : ""}</td>
+          <td colSpan={6}>No pods{status.detail ? `: ${status.detail}` : ""}</td>
         </tr>
       )}
     </Fragment>
@@ -180,7 +180,7 @@ function PodRow({ pod, inset }: { pod: Pod; inset?: boolean }) {
       <td>{namespace}</td>
       <td>
         <StatusBadge of={status} />
-        {status.tone === "bad" && status.why && <div className="hint">{status.why}</div>}
+        {status.tone === "bad" && status.detail && <div className="hint">{status.detail}</div>}
       </td>
       <td>
         {podReady(pod)}

@@ -3,9 +3,9 @@ import type { Cluster } from "../../api/types";
 
 export const ClusterContext = createContext<{ org: string; cluster: Cluster } | undefined>(undefined);
 
-/** The cluster whose pages these are, as it is now. */
+/** Returns the current state of the cluster that the page belongs to. */
 export function useCluster(): { org: string; cluster: Cluster } {
   const context = useContext(ClusterContext);
-  if (!context) throw new Error("outside of a cluster's pages");
+  if (!context) throw new Error("useCluster must be used inside a cluster page");
   return context;
 }

@@ -1,4 +1,4 @@
-/** The pages of one cluster, loaded together when the first of them is visited. */
+/** The cluster pages, bundled into one chunk that loads on the first visit. */
 export { Events } from "./Events";
 export { History } from "./History";
 export { ClusterLayout } from "./Layout";

@@ -1,6 +1,6 @@
-/** Labels as people type them, and the difference between two sets of them. Pure. */
+/** Parses label input and computes label patches. Pure. */
 
-/** `a=1, b=2` as an object. Whether keys and values are fine is the server's to say. */
+/** Parses `a=1, b=2` into an object. The server validates the keys and values. */
 export function parseLabels(text: string): Record<string, string> {
   const entries = text
     .split(/[\s,]+/)
@@ -12,7 +12,7 @@ export function parseLabels(text: string): Record<string, string> {
   return Object.fromEntries(entries);
 }
 
-/** The merge patch that turns `from` into `to`: what is to go becomes null. */
+/** Returns the merge patch that turns `from` into `to`. Removed labels are set to null. */
 export function labelChanges(from: Record<string, string>, to: Record<string, string>): Record<string, string | null> {
   const gone = Object.keys(from).filter((key) => !(key in to));
   const changed = Object.entries(to).filter(([key, value]) => from[key] !== value);

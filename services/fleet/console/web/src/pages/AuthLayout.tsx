@@ -1,11 +1,11 @@
 import type { ReactNode } from "react";
 import { Icon } from "../ui/icons";
 
-/** The frame of pages for whoever has not signed in. */
-export function Doorway({ title, children }: { title: string; children: ReactNode }) {
+/** Layout of the pages shown before signing in. */
+export function AuthLayout({ title, children }: { title: string; children: ReactNode }) {
   return (
-    <main className="doorway">
-      <div className="doorway-card">
+    <main className="auth-layout">
+      <div className="auth-layout-card">
         <p className="brand">
           <Icon name="anchor" /> Roadstead
         </p>

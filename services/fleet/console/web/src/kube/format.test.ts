@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 import {
   age, bytes, externalAddress, hasRun, memory, nodeStatus, podReady, podStatus, servicePorts, workloadStatus,
-} from "./show";
+} from "./format";
 import type { Node, Pod, Service, Workload } from "./types";
 
 const pod = (status: Pod["status"], rest: Partial<Pod> = {}, deleted = false): Pod => ({
@@ -44,7 +44,7 @@ test.each<[string, Pod, string, string]>([
     "busy",
   ],
   [
-    "fits nowhere",
+    "is unschedulable",
     pod({ phase: "Pending", conditions: [{ type: "PodScheduled", status: "False", reason: "Unschedulable", message: "no nodes" }] }),
     "Pending",
     "bad",
@@ -60,11 +60,11 @@ test.each([
   [{ name: "c", state: { waiting: { reason: "ContainerCreating" } } }, false],
   [{ name: "c", state: { waiting: { reason: "CrashLoopBackOff" } }, restartCount: 1 }, true],
   [{ name: "other", state: { running: {} } }, false],
-])("a log is there once there was somebody to write it %#", (status, wanted) => {
-  expect(hasRun(pod({ containerStatuses: [status] }), "c")).toBe(wanted);
+])("a container has a log once it has run %#", (status, expected) => {
+  expect(hasRun(pod({ containerStatuses: [status] }), "c")).toBe(expected);
 });
 
-test("ready counts against all containers", () => {
+test("the ready count is out of all containers", () => {
   expect(podReady(pod({ containerStatuses: [{ name: "c", ready: true }, { name: "d" }] }, two))).toBe("1/2");
 });
 
@@ -84,7 +84,7 @@ test.each([
   expect(nodeStatus(given)).toMatchObject({ text, tone });
 });
 
-test("a node that is out of disk says so", () => {
+test("a node's status includes disk pressure", () => {
   const full = node("True");
   full.status?.conditions?.push({ type: "DiskPressure", status: "True" });
   expect(nodeStatus(full)).toMatchObject({ text: "Ready, DiskPressure", tone: "bad" });
@@ -113,8 +113,8 @@ test.each([
   ["Job", workload({ completions: 4 }, { succeeded: 1, active: 1 }), "Running", "busy", 1, 4],
   ["Job", workload({}, { succeeded: 1, conditions: [{ type: "Complete", status: "True" }] }), "Complete", "idle", 1, 1],
   ["Job", workload({}, { conditions: [{ type: "Failed", status: "True" }] }), "Failed", "bad", 0, 1],
-] as const)("a %s %#", (kind, given, text, tone, count, wanted) => {
-  expect(workloadStatus(kind, given)).toMatchObject({ text, tone, ready: count, wanted });
+] as const)("a %s %#", (kind, given, text, tone, count, expected) => {
+  expect(workloadStatus(kind, given)).toMatchObject({ text, tone, ready: count, desired: expected });
 });
 
 const service = (spec: Service["spec"], ingress?: { ip?: string; hostname?: string }[]): Service => ({
@@ -140,9 +140,9 @@ test.each([
   [2 * 3600, "2h"],
   [47 * 3600, "47h"],
   [48 * 3600, "2d"],
-])("%i s ago reads %s", (seconds, wanted) => {
+])("%i s ago reads %s", (seconds, expected) => {
   const now = Date.parse("2026-12-01T00:00:00Z");
-  expect(age(new Date(now - seconds * 1000).toISOString(), now)).toBe(wanted);
+  expect(age(new Date(now - seconds * 1000).toISOString(), now)).toBe(expected);
 });
 
 test.each([
@@ -150,8 +150,8 @@ test.each([
   ["512Mi", "512 MiB"],
   ["2G", "1.9 GiB"],
   ["odd", "odd"],
-])("memory %s reads %s", (quantity, wanted) => {
-  expect(memory(quantity)).toBe(wanted);
+])("memory %s reads %s", (quantity, expected) => {
+  expect(memory(quantity)).toBe(expected);
 });
 
 test("bytes below a kibibyte stay whole", () => expect(bytes(12)).toBe("12 B"));

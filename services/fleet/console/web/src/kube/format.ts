@@ -1,43 +1,43 @@
-/** How Kubernetes objects read to a person: the words `kubectl get` uses where it has some. Pure. */
+/** Formats Kubernetes objects for display, using the same terms as `kubectl get` where possible. Pure. */
 
 import type { Tone } from "../ui/tone";
 import type { ContainerStatus, Event, Node, Pod, Service, Workload } from "./types";
 
-export type Shown = { text: string; tone: Tone; why?: string | undefined };
+export type DisplayStatus = { text: string; tone: Tone; detail?: string | undefined };
 
-/** A pod's STATUS column: the most telling thing about it rather than its phase. */
-export function podStatus(pod: Pod): Shown {
+/** Returns a pod's STATUS column: the most specific state available, not just the phase. */
+export function podStatus(pod: Pod): DisplayStatus {
   const status = pod.status ?? {};
-  const why = status.message;
-  if (pod.metadata.deletionTimestamp) return { text: "Terminating", tone: "busy", why };
+  const detail = status.message;
+  if (pod.metadata.deletionTimestamp) return { text: "Terminating", tone: "busy", detail };
   const init = initStatus(pod);
   if (init) return init;
   for (const container of status.containerStatuses ?? []) {
-    const bad = trouble(container);
+    const bad = containerStatus(container);
     if (bad) return bad;
   }
-  if (status.reason) return { text: status.reason, tone: status.phase === "Failed" ? "bad" : "busy", why };
+  if (status.reason) return { text: status.reason, tone: status.phase === "Failed" ? "bad" : "busy", detail };
   switch (status.phase) {
     case "Running": {
       const ready = conditionIs(status.conditions, "Ready", "True");
-      return ready ? { text: "Running", tone: "good" } : { text: "Running", tone: "busy", why: "not ready yet" };
+      return ready ? { text: "Running", tone: "good" } : { text: "Running", tone: "busy", detail: "not ready yet" };
     }
     case "Succeeded":
       return { text: "Completed", tone: "idle" };
     case "Failed":
-      return { text: "Failed", tone: "bad", why };
+      return { text: "Failed", tone: "bad", detail };
     case "Pending": {
       const scheduled = status.conditions?.find((one) => one.type === "PodScheduled");
       const stuck = scheduled?.status === "False" && scheduled.reason === "Unschedulable";
-      return { text: "Pending", tone: stuck ? "bad" : "busy", why: stuck ? scheduled.message : why };
+      return { text: "Pending", tone: stuck ? "bad" : "busy", detail: stuck ? scheduled.message : detail };
     }
     default:
-      return { text: status.phase ?? "Pending", tone: "busy", why };
+      return { text: status.phase ?? "Pending", tone: "busy", detail };
   }
 }
 
-/** `Init:0/2` and its kin, as long as init containers are not through. */
-function initStatus(pod: Pod): Shown | undefined {
+/** Returns a status such as `Init:0/2` until all init containers have finished. */
+function initStatus(pod: Pod): DisplayStatus | undefined {
   const statuses = pod.status?.initContainerStatuses ?? [];
   const sidecars = new Set(
     (pod.spec?.initContainers ?? []).filter((one) => one.restartPolicy === "Always").map((one) => one.name),
@@ -46,25 +46,25 @@ function initStatus(pod: Pod): Shown | undefined {
   for (const [index, container] of statuses.entries()) {
     const state = container.state ?? {};
     if (state.terminated?.exitCode === 0 || (sidecars.has(container.name) && container.started)) continue;
-    const bad = trouble(container);
+    const bad = containerStatus(container);
     return bad ? { ...bad, text: `Init:${bad.text}` } : { text: `Init:${index}/${total}`, tone: "busy" };
   }
   return undefined;
 }
 
-/** Waits that are the ordinary course of things. */
-const ordinary = new Set(["ContainerCreating", "PodInitializing"]);
+/** Waiting reasons that are part of a normal startup. */
+const normalWaitReasons = new Set(["ContainerCreating", "PodInitializing"]);
 
-function trouble(container: ContainerStatus): Shown | undefined {
+function containerStatus(container: ContainerStatus): DisplayStatus | undefined {
   const { waiting, terminated } = container.state ?? {};
   if (waiting?.reason) {
-    return { text: waiting.reason, tone: ordinary.has(waiting.reason) ? "busy" : "bad", why: waiting.message };
+    return { text: waiting.reason, tone: normalWaitReasons.has(waiting.reason) ? "busy" : "bad", detail: waiting.message };
   }
   if (terminated && terminated.exitCode !== 0) {
     const text =
       terminated.reason ??
       (terminated.signal ? `Signal:${terminated.signal}` : `ExitCode:${terminated.exitCode ?? "?"}`);
-    return { text, tone: "bad", why: terminated.message };
+    return { text, tone: "bad", detail: terminated.message };
   }
   return undefined;
 }
@@ -73,7 +73,7 @@ function conditionIs(conditions: { type: string; status: string }[] | undefined,
   return (conditions ?? []).some((one) => one.type === type && one.status === status);
 }
 
-/** Whether there is a log to ask for: the kubelet answers 400 for a container that never ran. */
+/** Returns whether the container has a log. The kubelet responds with 400 for a container that never ran. */
 export function hasRun(pod: Pod, container: string): boolean {
   const status = [...(pod.status?.initContainerStatuses ?? []), ...(pod.status?.containerStatuses ?? [])].find(
     (one) => one.name === container,
@@ -91,17 +91,17 @@ export function podRestarts(pod: Pod): number {
   return (pod.status?.containerStatuses ?? []).reduce((sum, one) => sum + (one.restartCount ?? 0), 0);
 }
 
-export function nodeStatus(node: Node): Shown {
+export function nodeStatus(node: Node): DisplayStatus {
   const ready = node.status?.conditions?.find((one) => one.type === "Ready");
   const cordoned = node.spec?.unschedulable ? ", cordoned" : "";
-  // It runs what it runs, and takes nothing new.
+  // A node under pressure keeps running its pods but accepts no new ones.
   const pressure = node.status?.conditions?.find((one) => one.type.endsWith("Pressure") && one.status === "True");
   if (ready?.status === "True" && pressure) {
-    return { text: `Ready, ${pressure.type}${cordoned}`, tone: "bad", why: pressure.message };
+    return { text: `Ready, ${pressure.type}${cordoned}`, tone: "bad", detail: pressure.message };
   }
   if (ready?.status === "True") return { text: `Ready${cordoned}`, tone: cordoned ? "busy" : "good" };
-  if (ready?.status === "Unknown" || !ready) return { text: `Unknown${cordoned}`, tone: "bad", why: ready?.message };
-  return { text: `NotReady${cordoned}`, tone: "bad", why: ready.message };
+  if (ready?.status === "Unknown" || !ready) return { text: `Unknown${cordoned}`, tone: "bad", detail: ready?.message };
+  return { text: `NotReady${cordoned}`, tone: "bad", detail: ready.message };
 }
 
 export function nodeAddress(node: Node): string {
@@ -110,21 +110,21 @@ export function nodeAddress(node: Node): string {
 
 export type WorkloadKind = "Deployment" | "StatefulSet" | "DaemonSet" | "Job";
 
-/** `ready` of `wanted`, and what that means for this kind. */
-export function workloadStatus(kind: WorkloadKind, workload: Workload): Shown & { ready: number; wanted: number } {
+/** Returns a workload's ready and desired counts, and the status that they imply for its kind. */
+export function workloadStatus(kind: WorkloadKind, workload: Workload): DisplayStatus & { ready: number; desired: number } {
   const { spec = {}, status = {} } = workload;
   switch (kind) {
     case "DaemonSet": {
-      const wanted = status.desiredNumberScheduled ?? 0;
-      return counted(status.numberReady ?? 0, wanted, workload);
+      const desired = status.desiredNumberScheduled ?? 0;
+      return counted(status.numberReady ?? 0, desired, workload);
     }
     case "Job": {
-      const wanted = spec.completions ?? 1;
+      const desired = spec.completions ?? 1;
       const done = status.succeeded ?? 0;
-      const count = { ready: done, wanted };
+      const count = { ready: done, desired };
       if (conditionIs(status.conditions, "Complete", "True")) return { text: "Complete", tone: "idle", ...count };
       const failed = status.conditions?.find((one) => one.type === "Failed" && one.status === "True");
-      if (failed) return { text: "Failed", tone: "bad", why: failed.message, ...count };
+      if (failed) return { text: "Failed", tone: "bad", detail: failed.message, ...count };
       if (spec.suspend) return { text: "Suspended", tone: "idle", ...count };
       return { text: "Running", tone: "busy", ...count };
     }
@@ -133,25 +133,25 @@ export function workloadStatus(kind: WorkloadKind, workload: Workload): Shown & 
   }
 }
 
-function counted(ready: number, wanted: number, workload: Workload): Shown & { ready: number; wanted: number } {
+function counted(ready: number, desired: number, workload: Workload): DisplayStatus & { ready: number; desired: number } {
   const stuck = workload.status?.conditions?.find(
     (one) =>
       (one.type === "Progressing" && one.status === "False") ||
       (one.type === "ReplicaFailure" && one.status === "True"),
   );
-  if (workload.metadata.deletionTimestamp) return { text: "Deleting", tone: "busy", ready, wanted };
-  if (stuck) return { text: stuck.reason ?? "Stuck", tone: "bad", why: stuck.message, ready, wanted };
-  if (wanted === 0) return { text: "Scaled to zero", tone: "idle", ready, wanted };
-  if (ready >= wanted) return { text: "Ready", tone: "good", ready, wanted };
-  if (workload.spec?.paused) return { text: "Paused", tone: "idle", ready, wanted };
-  return { text: "Progressing", tone: "busy", ready, wanted };
+  if (workload.metadata.deletionTimestamp) return { text: "Deleting", tone: "busy", ready, desired };
+  if (stuck) return { text: stuck.reason ?? "Stuck", tone: "bad", detail: stuck.message, ready, desired };
+  if (desired === 0) return { text: "Scaled to zero", tone: "idle", ready, desired };
+  if (ready >= desired) return { text: "Ready", tone: "good", ready, desired };
+  if (workload.spec?.paused) return { text: "Paused", tone: "idle", ready, desired };
+  return { text: "Progressing", tone: "busy", ready, desired };
 }
 
 export function images(workload: Workload): string {
   return (workload.spec?.template?.spec?.containers ?? []).map((one) => one.image ?? "").join(", ");
 }
 
-/** Where a Service is reached from outside, in kubectl's words; `undefined` when it is not meant to be. */
+/** Returns a Service's external address as kubectl prints it, or `undefined` for internal Service types. */
 export function externalAddress(service: Service): string | undefined {
   switch (service.spec?.type) {
     case "LoadBalancer": {
@@ -183,7 +183,7 @@ export function eventTime(event: Event): number {
   return seen ? Date.parse(seen) : 0;
 }
 
-/** `8s`, `5m`, `3h`, `12d`: as much as a list needs. */
+/** Formats an age compactly for tables: `8s`, `5m`, `3h`, `12d`. */
 export function age(from: string | number | undefined | null, now: number): string {
   if (from === undefined || from === null) return "";
   const then = typeof from === "number" ? from : Date.parse(from);
@@ -196,7 +196,7 @@ export function age(from: string | number | undefined | null, now: number): stri
   return hours < 48 ? `${hours}h` : `${Math.floor(hours / 24)}d`;
 }
 
-/** A Kubernetes quantity of memory in words: `8123456Ki` → `7.7 GiB`. */
+/** Formats a Kubernetes memory quantity: `8123456Ki` → `7.7 GiB`. */
 export function memory(quantity: string | undefined): string {
   const match = /^(\d+(?:\.\d+)?)(Ki|Mi|Gi|Ti|k|M|G|T)?$/.exec(quantity ?? "");
   if (!match) return quantity ?? "";
