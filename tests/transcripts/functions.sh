@@ -1,11 +1,12 @@
-# What commands of the transcripts may use.
+# Shell functions available to transcript commands.
 
-# `await TEXT COMMAND…`: repeats the command until its output has the text in it; says nothing.
+# `await TEXT COMMAND…`: repeats the command until its output contains TEXT. Prints nothing.
 await() {
   until grep -q -- "$1" <<<"$("${@:2}" 2>&1)"; do sleep 0.2; done
 }
 
-# `serving COMMAND…`: starts what listens on a port of its own choice. $at is where, and it ends with the shell.
+# `serving COMMAND…`: starts a server that picks its own port and sets $at to its address. The server is killed when the
+# shell exits.
 serving() {
   local line
   exec {said}< <(exec "$@" 2>&1)

@@ -1,10 +1,10 @@
-# A cluster and a pool of machines for it, on the fleet that `cargo xtask up` runs:
+# Creates a cluster and a node pool on the fleet started by `cargo xtask up`:
 #
 #   terraform -chdir=terraform/examples/quickstart init
 #   terraform -chdir=terraform/examples/quickstart apply
 #   terraform -chdir=terraform/examples/quickstart output -raw kubeconfig > quickstart.kubeconfig
 #
-# Without a login of its own, the provider finds the fleet's in `.roadstead` above this folder.
+# If no credentials are configured, the provider uses the fleet's from `.roadstead` in a parent directory.
 
 terraform {
   required_providers {
@@ -19,7 +19,7 @@ provider "roadstead" {
 }
 
 variable "machines" {
-  description = "Machines in the pool; local ones need root on the fleet's machine."
+  description = "Number of machines in the node pool. Local machines require root on the fleet's host."
   type        = number
   default     = 1
 }
@@ -40,7 +40,7 @@ resource "roadstead_kubeconfig" "quickstart" {
 }
 
 output "kubeconfig" {
-  description = "For a file that KUBECONFIG names."
+  description = "Kubeconfig for the cluster. Save it to a file and point KUBECONFIG at it."
   value       = roadstead_kubeconfig.quickstart.kubeconfig
   sensitive   = true
 }

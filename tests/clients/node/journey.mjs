@@ -1,9 +1,9 @@
-// What people do with the official JavaScript client, against a cluster of ours.
+// Tests common uses of the official JavaScript client against a Roadstead cluster.
 //
-// Run as `node journey.mjs [POD]` with KUBECONFIG set; POD is one whose first container has a shell. Each step
-// says its name and what it took; the first that does not come out as upstream's server would ends the run.
+// Run as `node journey.mjs [POD]` with KUBECONFIG set. POD's first container must have a shell. Each step prints its
+// name and duration. The run stops at the first result that differs from upstream's API server.
 //
-// Not here: the server's every rule; this is about what the client makes of its answers.
+// Not here: full coverage of the server's rules. This checks how the client handles its responses.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -24,7 +24,7 @@ const custom = config.makeApiClient(k8s.CustomObjectsApi);
 const objects = k8s.KubernetesObjectApi.makeApiClient(config);
 const namespace = NAMESPACE;
 
-/** The call must fail with this code; gives the Status. */
+/** Asserts that the call fails with this code, and returns the Status. */
 async function refused(code, call) {
   try {
     await call;
@@ -47,7 +47,7 @@ function configMap(name, data, labels) {
   return { apiVersion: "v1", kind: "ConfigMap", metadata: { name, namespace, labels }, data };
 }
 
-/** Events of a watch, until there are `wanted` of them. */
+/** Collects events from a watch until there are `wanted` of them. */
 async function events(path, query, wanted) {
   const found = [];
   let request;
@@ -103,7 +103,7 @@ async function watchAndResume() {
   const found = await events(MAPS, { resourceVersion: start }, 3);
   assert.deepEqual(found.map((event) => event.type), ["ADDED", "MODIFIED", "DELETED"]);
   assert.deepEqual(found[1].object.data, { a: "2" });
-  // From the middle: what came before does not come again.
+  // A watch from a later resource version does not repeat earlier events.
   const rest = await events(MAPS, { resourceVersion: found[0].object.metadata.resourceVersion }, 2);
   assert.deepEqual(rest.map((event) => event.type), ["MODIFIED", "DELETED"]);
 }
@@ -123,7 +123,7 @@ async function bookmarks() {
   assert.equal(last.object.metadata.annotations["k8s.io/initial-events-end"], "true");
 }
 
-/** The client's own cache: lists once, then follows. */
+/** The client's informer lists once and then watches. */
 async function informer() {
   const cache = k8s.makeInformer(config, MAPS, () => core.listNamespacedConfigMap({ namespace }));
   const told = [];
@@ -163,7 +163,7 @@ async function patches() {
   ];
   const json = () => core.patchNamespacedConfigMap({ namespace, name: "patched", body: operations });
   assert.deepEqual((await json()).data, { a: "x" });
-  // Its own test no longer holds.
+  // The patch's `test` operation now fails.
   await refused(422, json());
   const selector = { matchLabels: { app: "two" } };
   const two = (containers) => ({
@@ -248,8 +248,8 @@ async function customObjects() {
 }
 
 /**
- * Two who want to lead, by client-go's rules: the holder writes the Lease again and again, a conflict says that somebody
- * was faster, and who stops lets go of it.
+ * Two candidates run leader election by client-go's rules: the holder keeps renewing the Lease, a conflict means that
+ * the other candidate was faster, and a candidate releases the Lease when it stops.
  */
 async function leaderElection() {
   const name = "election";
@@ -286,7 +286,7 @@ async function leaderElection() {
   await within(until((spec) => spec.holderIdentity === "second"), "another leader");
   second.abort();
   await within(Promise.all(elections), "the end");
-  // Nobody ever took it from its holder.
+  // The Lease was never taken from an active holder.
   const path = `/apis/coordination.k8s.io/v1/namespaces/${NAMESPACE}/leases`;
   const seen = await events(path, { resourceVersion: free.metadata.resourceVersion }, writes);
   const holders = seen.map((event) => event.object.spec.holderIdentity);

@@ -1,9 +1,9 @@
-"""What people do with the official Python client, against a cluster of ours.
+"""Tests common uses of the official Python client against a Roadstead cluster.
 
-Run as `journey.py [POD]` with KUBECONFIG set; POD is one whose first container has a shell. Each step says its
-name and what it took; the first that does not come out as upstream's server would ends the run.
+Run as `journey.py [POD]` with KUBECONFIG set. POD's first container must have a shell. Each step prints its
+name and duration. The run stops at the first result that differs from upstream's API server.
 
-Not here: the server's every rule; this is about what the client makes of its answers.
+Not here: full coverage of the server's rules. This checks how the client handles its responses.
 """
 
 import datetime
@@ -28,7 +28,7 @@ def equal(found, wanted):
 
 
 def refused(code, call, *args, **kwargs):
-    """The call must fail with this code; gives the error."""
+    """Asserts that the call fails with this code, and returns the error."""
     try:
         call(*args, **kwargs)
     except ApiException as error:
@@ -67,7 +67,7 @@ def create_and_list(core):
     equal(error.reason, "Conflict")
     odd = core.list_namespaced_config_map(NAMESPACE, label_selector="odd=1")
     equal([item.metadata.name for item in odd.items], ["c1", "c3"])
-    # In pages, and never one twice.
+    # Pagination returns each item exactly once.
     names, token = [], None
     while True:
         page = core.list_namespaced_config_map(NAMESPACE, limit=2, _continue=token, label_selector="odd")
@@ -104,10 +104,10 @@ def watch_and_resume(core):
     found = events(start, 3)
     equal([event["type"] for event in found], ["ADDED", "MODIFIED", "DELETED"])
     equal(found[1]["object"].data, {"a": "2"})
-    # From the middle: what came before does not come again.
+    # A watch from a later resource version does not repeat earlier events.
     rest = events(found[0]["object"].metadata.resource_version, 2)
     equal([event["type"] for event in rest], ["MODIFIED", "DELETED"])
-    # One from the future is refused, in words that informers know.
+    # A future resource version is rejected with the message that informers recognize.
     ahead = str(int(start) + 1_000_000)
     error = refused(504, core.list_namespaced_config_map, NAMESPACE, resource_version=ahead, timeout_seconds=1)
     if "Too large resource version" not in error.body:
@@ -116,7 +116,7 @@ def watch_and_resume(core):
 
 def bookmarks(core):
     watcher, kinds = watch.Watch(), []
-    # A streamed list ends with a bookmark that says so.
+    # A streaming list ends with a bookmark that marks the end of the initial events.
     for event in watcher.stream(
         core.list_namespaced_config_map,
         NAMESPACE,
@@ -141,7 +141,7 @@ def patches(core, apps):
         {"op": "remove", "path": "/data/b"},
     ]
     equal(core.patch_namespaced_config_map("patched", NAMESPACE, operations).data, {"a": "x"})
-    # Its own test no longer holds.
+    # The patch's `test` operation now fails.
     refused(422, core.patch_namespaced_config_map, "patched", NAMESPACE, operations)
     merged = core.patch_namespaced_config_map(
         "patched",
@@ -192,7 +192,7 @@ def server_side_apply(api):
         raise AssertionError(error.body)
     forced = apply("bob", {"a": "2"}, force=True)
     equal(forced.data.to_dict(), {"a": "2", "b": "1"})
-    # What she leaves out and nobody else owns goes; what is his by now stays.
+    # Omitted fields are removed unless another field manager owns them by now.
     equal(apply("ann", None).data.to_dict(), {"a": "2"})
     equal(sorted({entry.manager for entry in maps.get("applied", NAMESPACE).metadata.managedFields}), ["bob"])
 
@@ -267,7 +267,7 @@ def custom_objects(api):
 
 
 class LeaseLock:
-    """The package only has a lock on ConfigMaps; this is the same on a Lease, which everybody else uses."""
+    """A leader election lock on a Lease, as other clients use. The package only provides a ConfigMap lock."""
 
     def __init__(self, api, name, namespace, identity):
         self.api, self.name, self.namespace, self.identity = api, name, namespace, identity
@@ -307,7 +307,7 @@ class LeaseLock:
             call(*args)
             return True
         except ApiException as error:
-            # Somebody was faster.
+            # Another candidate was faster.
             equal(error.status, 409)
             return False
 
@@ -328,7 +328,7 @@ def leader_election(api):
         threading.Thread(target=leaderelection.LeaderElection(elected).run, daemon=True).start()
         if name == "first":
             equal(said.get(timeout=20), ("first", "leads"))
-    # Renewed for longer than it lasts: nobody else got it.
+    # The leader renewed beyond the lease duration, so no other candidate acquired the Lease.
     first = leases.read_namespaced_lease("election", NAMESPACE).spec.renew_time
     while True:
         held = leases.read_namespaced_lease("election", NAMESPACE).spec
@@ -358,7 +358,7 @@ def execute(core, pod):
         )
 
     equal(run(["sh", "-c", "echo out"]), "out\n")
-    # The client only hears of the exit code when frames come one by one.
+    # The client reports the exit code only when frames are read one at a time.
     session = run(["sh", "-c", "echo out; echo err >&2; exit 3"], _preload_content=False)
     session.run_forever(timeout=20)
     equal((session.read_stdout(), session.read_stderr(), session.returncode), ("out\n", "err\n", 3))
@@ -368,7 +368,7 @@ def execute(core, pod):
         session.write_stdin(line)
         session.run_forever(timeout=20)
         equal((session.read_stdout(timeout=0), session.returncode), ("text\n", 0))
-    # Raw: what this version of the client makes a string of is Python's notation of the bytes.
+    # Read the raw response: this client version would convert it to the `repr` of the bytes.
     log = core.read_namespaced_pod_log(pod, "default", tail_lines=1, _preload_content=False)
     equal(log.data, b"ready\n")
 
@@ -402,7 +402,7 @@ def main():
         print(f"ok: {name} ({time.monotonic() - started:.1f} s)", flush=True)
     core.delete_namespace(NAMESPACE)
     print("done", flush=True)
-    # Threads of the election may be asleep.
+    # Leader election threads may still be sleeping.
     os._exit(0)
 
 
