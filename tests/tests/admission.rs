@@ -13,7 +13,7 @@ const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 fn what_a_clusters_owner_configured_decides() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces: run it as root");
+    ensure!(is_root(), "this test creates network namespaces: run it as root");
     let port = free_port()?.port();
     let listen = format!("0.0.0.0:{port}").parse()?;
     let names = ["127.0.0.1", "hook.default.svc"];
@@ -96,7 +96,7 @@ fn configuration(
 
 fn refused(kubectl: &Kubectl, words: &str, wanted: &str) -> Result<()> {
     let ran = kubectl.run(words)?;
-    ensure!(!ran.success && ran.stderr.contains(wanted), "`{words}` should say {wanted:?}: {ran:?}");
+    ensure!(!ran.success && ran.stderr.contains(wanted), "`{words}` should fail with {wanted:?}: {ran:?}");
     Ok(())
 }
 
@@ -121,7 +121,7 @@ fn by_url(kubectl: &Kubectl, server: &WebhookServer, url: &str) -> Result<()> {
     let asked = server.asked();
     let update =
         asked.iter().find(|(_, review)| review.pointer("/request/operation") == Some(&json!("UPDATE")));
-    let (_, review) = update.context("no update was asked about")?;
+    let (_, review) = update.context("the webhook received no update")?;
     for (pointer, wanted) in [
         ("/request/kind/kind", json!("ConfigMap")),
         ("/request/namespace", json!("default")),

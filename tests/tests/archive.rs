@@ -60,8 +60,10 @@ async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Re
         assert_eq!(copy.api.get(path).await?["items"], json!([]), "{path}");
     }
     let root = format!("{CONFIG_MAPS}/kube-root-ca.crt");
-    until("its own CA", async || Ok(copy.api.get(&root).await?["data"]["ca.crt"] == *copy.config.ca_pem))
-        .await?;
+    until("the fork to publish its own CA", async || {
+        Ok(copy.api.get(&root).await?["data"]["ca.crt"] == *copy.config.ca_pem)
+    })
+    .await?;
 
     demo.delete(&format!("{ACCOUNTS}/robot")).await?;
     demo.delete("/api/v1/namespaces/kube-system/secrets").await?;
@@ -70,7 +72,7 @@ async fn a_cluster_is_viewed_forked_and_restored_and_nobody_gets_back_in() -> Re
     fleet.start_again()?;
     let demo = Cluster::open(&fleet, "demo")?;
     assert_eq!(demo.names().await?, ["old"]);
-    ensure!(revision(&demo.api.get(&format!("{CONFIG_MAPS}/old")).await?)? > later, "revisions went back");
+    ensure!(revision(&demo.api.get(&format!("{CONFIG_MAPS}/old")).await?)? > later, "revisions decreased");
     let watched = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=1&resourceVersion={later}");
     let events = demo.api.request(Method::GET, &watched).send().await?.text().await?;
     ensure!(events.contains("DELETED") && events.contains("ADDED"), "{events}");
@@ -99,7 +101,7 @@ async fn a_deleted_namespace_comes_back(fleet: &Fleet, demo: &Cluster) -> Result
     until("pods", &has_pods).await?;
     refused(fleet, "undelete demo namespace shop", "no deletion to undo")?;
     demo.delete(SHOP).await?;
-    until("the namespace's end", async || Ok(demo.code(SHOP).await? == 404)).await?;
+    until("the namespace to be deleted", async || Ok(demo.code(SHOP).await? == 404)).await?;
     demo.delete(&format!("{CONFIG_MAPS}/new")).await?;
     demo.create("since").await?;
 
@@ -107,7 +109,11 @@ async fn a_deleted_namespace_comes_back(fleet: &Fleet, demo: &Cluster) -> Result
     until("new pods", &has_pods).await?;
     assert_eq!(demo.api.get(&format!("{services}/web")).await?["spec"], service["spec"]);
     let rival = json!({"metadata": {"name": "rival"}, "spec": service["spec"]});
-    assert_eq!(demo.api.call(Method::POST, &services, Some(&rival)).await?.0, 422, "its address is held");
+    assert_eq!(
+        demo.api.call(Method::POST, &services, Some(&rival)).await?.0,
+        422,
+        "its address must be allocated again"
+    );
     assert_eq!(demo.names().await?, ["since"]);
     cli(fleet, "undelete demo cm new")?;
     assert_eq!(demo.names().await?, ["new", "since"]);
@@ -125,16 +131,16 @@ async fn a_bad_archive_harms_nothing_and_a_good_one_outlives_the_cell() -> Resul
         refused(&fleet, &format!("restore demo --to {then}"), why)?;
         refused(&fleet, &format!("fork demo never --at {then}"), why)
     };
-    refused(&fleet, "restore demo --to 99999999", "is not in the archive, which holds revisions")?;
-    refused(&fleet, "restore demo --to 3", "is not in the archive")?;
-    refused(&fleet, "fork demo never --at 2001-01-01T00:00:00Z", "is not in the archive")?;
+    refused(&fleet, "restore demo --to 99999999", "is not in the backup, which contains revisions")?;
+    refused(&fleet, "restore demo --to 3", "is not in the backup")?;
+    refused(&fleet, "fork demo never --at 2001-01-01T00:00:00Z", "is not in the backup")?;
     refused(&fleet, "restore demo --to 2999-01-01T00:00:00Z", "is in the future")?;
 
     // Hibernating flushes, and then nothing writes to the files.
     let other = Cluster::open(&fleet, "other")?;
     let last = other.create("last").await?;
     cli(&fleet, "hibernate other")?;
-    ensure!(archived(&fleet, "other")? >= last, "hibernated with changes that are not archived");
+    ensure!(archived(&fleet, "other")? >= last, "hibernated with changes that are not backed up");
     let (archive, other_archive) = (folder(&fleet, "demo")?, folder(&fleet, "other")?);
     let mut files = fs::read_dir(&archive)?.flatten().map(|file| file.path());
     let snapshot = files.find(|file| file.to_string_lossy().contains("snapshot")).context("no snapshot")?;
@@ -152,7 +158,7 @@ async fn a_bad_archive_harms_nothing_and_a_good_one_outlives_the_cell() -> Resul
         fs::write(file, whole)?;
     }
     fs::rename(fleet.data().join("archive"), fleet.data().join("away"))?;
-    all_refused("object store is unreachable")?;
+    all_refused("backup store is unreachable")?;
     demo.create("third").await?;
     fs::rename(fleet.data().join("away"), fleet.data().join("archive"))?;
     assert_eq!(demo.names().await?, ["first", "second", "third"]);
@@ -166,21 +172,24 @@ async fn a_bad_archive_harms_nothing_and_a_good_one_outlives_the_cell() -> Resul
     );
 
     let (last, written) = (demo.create("very-last").await?, Instant::now());
-    until("the archive by itself", async || Ok(archived(&fleet, "demo")? >= last)).await?;
+    until("the automatic backup", async || Ok(archived(&fleet, "demo")? >= last)).await?;
     // Twice what is promised, for a debug build on a busy machine; the bench has the figure.
-    ensure!(written.elapsed() < Duration::from_secs(20), "archived after {:?}", written.elapsed());
+    ensure!(written.elapsed() < Duration::from_secs(20), "backed up after {:?}", written.elapsed());
     fleet.kill()?;
     fs::remove_dir_all(fleet.data().join("cells/cell-1/store"))?;
     fs::remove_file(fleet.data().join("cells/cell-1/provider.key"))?;
     fleet.start_again()?;
-    refused(&fleet, "restore demo --to latest", "fork it from its archive")?;
+    refused(&fleet, "restore demo --to latest", "fork it from its backup")?;
     cli(&fleet, "fork demo rescued")?;
     assert_eq!(Cluster::open(&fleet, "rescued")?.names().await?, ["first", "second", "third", "very-last"]);
 
-    until("the loss to be shown", async || Ok(cli(&fleet, "get demo")?.contains("unavailable"))).await?;
+    until("the cluster to be reported as unavailable", async || {
+        Ok(cli(&fleet, "get demo")?.contains("unavailable"))
+    })
+    .await?;
     cli(&fleet, "delete demo --timeout 90s")?;
     let receipts = json(&fleet, "receipts")?.to_string();
-    ensure!(!archive.exists() && receipts.contains("left at the cloud provider"), "{receipts}");
+    ensure!(!archive.exists() && receipts.contains("remain at the cloud provider"), "{receipts}");
     Ok(())
 }
 
@@ -217,17 +226,17 @@ async fn a_restore_that_its_cells_die_in_is_finished_by_the_next_leader() -> Res
         cells.into_iter().try_for_each(|cell| kill(Pid::from_raw(cell), Signal::SIGKILL))?;
         restore.wait()?;
         let last = format!("{CONFIG_MAPS}/large-{}", 9 + LARGE);
-        fleet.explain(until("the restore's end", async || Ok(demo.code(&last).await? == 200)).await)?;
+        fleet.explain(until("the restore to finish", async || Ok(demo.code(&last).await? == 200)).await)?;
         if was_resumed() {
             break;
         }
-        ensure!(attempt < 5, "every restore was over before its cells were killed");
+        ensure!(attempt < 5, "every restore finished before its cells were killed");
     }
     assert_eq!(demo.names().await?.len(), LARGE + 1);
     let last = revision(&demo.api.create("/api/v1/namespaces", &named("after")).await?)?;
     let account = "/api/v1/namespaces/after/serviceaccounts/default";
     until("the controllers", async || Ok(demo.code(account).await? == 200)).await?;
-    until("the new leader's archive", async || Ok(archived(&fleet, "demo")? >= last)).await?;
+    until("the new leader's backup", async || Ok(archived(&fleet, "demo")? >= last)).await?;
     let windows = json(&fleet, "restore-points demo")?;
     ensure!(windows["items"][1].is_null(), "history has a gap: {windows}");
     cli(&fleet, &format!("fork demo copy --replicas 3 --at {empty}"))?;
@@ -311,7 +320,7 @@ fn archived(fleet: &Fleet, name: &str) -> Result<u64> {
     windows["items"]
         .as_array()
         .and_then(|all| all.last()?["last"]["revision"].as_u64())
-        .context("nothing is archived")
+        .context("nothing is backed up")
 }
 
 fn folder(fleet: &Fleet, name: &str) -> Result<PathBuf> {
@@ -334,7 +343,7 @@ async fn until(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> 
     loop {
         match holds().await {
             Ok(true) => return Ok(()),
-            last => ensure!(Instant::now() < deadline, "waited in vain for {what}: {last:?}"),
+            last => ensure!(Instant::now() < deadline, "timed out waiting for {what}: {last:?}"),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

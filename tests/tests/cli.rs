@@ -138,7 +138,7 @@ fn signing_in(fleet: &Fleet) -> Result<()> {
     nobody.run("logout")?.ok()?;
     nobody.login("admin@roadstead.local", "not the password\n")?.fails(4, "try again")?;
     nobody.login("who@example.com", "not the password\n")?.fails(4, "try again")?;
-    ensure!(!nobody.config().join("login.json").exists(), "a wrong password is kept");
+    ensure!(!nobody.config().join("login.json").exists(), "a failed login was stored");
     let server = fleet.manager;
     nobody
         .run(&format!("login https://{server} --email a@b.c --password-stdin --ca-file /nowhere/ca.pem"))?
@@ -146,7 +146,10 @@ fn signing_in(fleet: &Fleet) -> Result<()> {
 
     let operator = operator(fleet)?;
     let kept = operator.config().join("login.json");
-    ensure!(kept.metadata()?.permissions().mode() & 0o777 == 0o600, "others may read the sign-in");
+    ensure!(
+        kept.metadata()?.permissions().mode() & 0o777 == 0o600,
+        "the login file is readable by other users"
+    );
     let me = operator.run("whoami -o json")?.json()?;
     ensure!(me["user"]["email"] == "admin@roadstead.local" && me["provider"] == true, "{me}");
 
@@ -176,9 +179,9 @@ fn signing_in(fleet: &Fleet) -> Result<()> {
     ann.run("org create evil")?.fails(3, "no such")?;
     ann.run("cluster list --org elsewhere")?.fails(3, "no such organization")?;
     operator.run("member update ann@example.com --role viewer --org acme")?.ok()?;
-    ann.run("cluster create demo")?.fails(4, "only read")?;
+    ann.run("cluster create demo")?.fails(4, "read-only access")?;
     operator.run("member update ann@example.com --role developer --org acme")?.ok()?;
-    operator.run("member delete who@example.com --org acme")?.fails(3, "no member")?;
+    operator.run("member delete who@example.com --org acme")?.fails(3, "not a member")?;
 
     // An API token signs in as well, and a session that has ended says so.
     let secret = operator.run("token create ci --role viewer --org acme")?.ok()?;
@@ -272,7 +275,7 @@ fn a_kubeconfig_ends_with_its_person(fleet: &Fleet) -> Result<()> {
                 ensure!(body["kind"] == "Status" && body["message"] == "Unauthorized", "{body}");
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "still let in: {code} {body}");
+            ensure!(Instant::now() < deadline, "still authenticated: {code} {body}");
             std::thread::sleep(Duration::from_millis(50));
         }
     };
@@ -386,7 +389,7 @@ fn pools_and_operations(fleet: &Fleet) -> Result<()> {
     ann.run("cluster delete pools --wait=false")?.ok()?;
     let deadline = Instant::now() + Duration::from_secs(60);
     while ann.run("cluster get pools")?.code == 0 {
-        ensure!(Instant::now() < deadline, "the cluster stays");
+        ensure!(Instant::now() < deadline, "the cluster was not deleted");
         std::thread::sleep(Duration::from_millis(200));
     }
     Ok(())
@@ -399,7 +402,7 @@ fn mistakes_are_told(fleet: &Fleet) -> Result<()> {
         ("cluster create x --org ../y", 2, "not a name"),
         ("cluster get x%2Fy", 2, "not a name"),
         ("cluster create 0190163d-8694-739b-aea5-966c26f8ad91", 2, "not a name"),
-        ("cluster create a190163d-8694-739b-aea5-966c26f8ad91", 2, "reads like an id"),
+        ("cluster create a190163d-8694-739b-aea5-966c26f8ad91", 2, "looks like an ID"),
         ("cluster create three --replicas 2", 2, "1, 3 or 5"),
         // One line names both fields that are wrong.
         (
@@ -431,7 +434,7 @@ fn mistakes_are_told(fleet: &Fleet) -> Result<()> {
     let mut kept: Value = serde_json::from_slice(&std::fs::read(ann.config().join("login.json"))?)?;
     kept["server"] = "https://127.0.0.1:1".into();
     std::fs::write(away.config().join("login.json"), kept.to_string())?;
-    away.run("cluster list")?.fails(6, "does not answer")?;
+    away.run("cluster list")?.fails(6, "is not responding")?;
     std::fs::write(away.config().join("login.json"), "{")?;
     away.run("cluster list")?.fails(1, "sign in again")
 }
@@ -442,7 +445,7 @@ fn output_is_checked(ann: &Person<'_>) -> Result<()> {
         let (reader, writer) = std::io::pipe()?;
         drop(reader);
         let ran = ann.run_into(line, writer.into())?;
-        ensure!(ran.code == 141 && ran.err.is_empty(), "{line} to nobody: {ran:?}");
+        ensure!(ran.code == 141 && ran.err.is_empty(), "{line} into a closed pipe: {ran:?}");
         let full = std::fs::File::options().write(true).open("/dev/full")?;
         ann.run_into(line, full.into())?.fails(1, "No space left").context(line)?;
     }
@@ -463,8 +466,8 @@ fn wrong_authorities(fleet: &Fleet) -> Result<()> {
         format!("cluster list --server {server} --token-file {}", token.display()),
         format!("login {server} --token-file {}", token.display()),
     ] {
-        one.run(&format!("{verb} --ca-file rubbish"))?.fails(1, "rubbish: there is no certificate in it")?;
-        one.run(&format!("{verb} --ca-file other.pem"))?.fails(1, "is not from the CA in")?;
+        one.run(&format!("{verb} --ca-file rubbish"))?.fails(1, "rubbish: no certificate found")?;
+        one.run(&format!("{verb} --ca-file other.pem"))?.fails(1, "is not signed by the CA in")?;
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ fn official_clients_notice_nothing() -> Result<()> {
 /// One that a command can be run in, where there can be one.
 fn pod(fleet: &Fleet) -> Result<Option<&'static OsStr>> {
     if !is_root() {
-        eprintln!("SKIPPED: commands in a pod, which need a node, which needs root");
+        eprintln!("SKIPPED: exec in a pod needs a node, which needs root");
         return Ok(None);
     }
     let kubectl = fleet.kubectl();
@@ -68,7 +68,7 @@ fn pod(fleet: &Fleet) -> Result<Option<&'static OsStr>> {
 
 /// Every step says so, and the last one is `done`: a script that ends early has not passed.
 fn walk(journey: Command) -> Result<()> {
-    let walked = output_of(journey).context("cannot start")?;
+    let walked = output_of(journey).context("failed to start the script")?;
     let said = String::from_utf8_lossy(&walked.stdout);
     println!("{said}");
     ensure!(

@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_gets_machines_and_balancers_and_gives_them_back() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = Fleet::start(Options { nodes: 1, ..Options::default() })?;
     let thread = Thread { kubectl: fleet.kubectl(), client: fleet.client()?, fleet: &fleet };
     let outcome = thread.all().await;
@@ -71,7 +71,7 @@ impl Thread<'_> {
         // Only those who may connect.
         let only = |range: &str| format!(r#"{{"spec":{{"loadBalancerSourceRanges":["{range}"]}}}}"#);
         self.kubectl.ok(&format!("patch service web -p {}", only("10.0.0.0/8")))?;
-        self.until("a stranger is refused", || Ok(ask(&address).is_err()))?;
+        self.until("a source outside the ranges is rejected", || Ok(ask(&address).is_err()))?;
         self.kubectl.ok(&format!("patch service web -p {}", only("127.0.0.0/8")))?;
         self.until_it_answers(&address, "web-")?;
         ensure!(self.kubectl.ok("get service theirs")?.contains("<pending>"));
@@ -187,7 +187,7 @@ spec:
                 if pool.message.as_deref().is_some_and(|message| message.contains("not available")) {
                     return Ok(());
                 }
-                ensure!(Instant::now() < deadline, "nothing is said: {pool:?}");
+                ensure!(Instant::now() < deadline, "the pool reports no error: {pool:?}");
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         };
@@ -205,14 +205,14 @@ spec:
         let address = self.address("web")?;
         self.kubectl
             .ok(r#"patch service web -p {"spec":{"type":"ClusterIP","loadBalancerSourceRanges":null}}"#)?;
-        self.until("the finalizer goes", || {
+        self.until("the finalizer is removed", || {
             Ok(!self.kubectl.ok("get service web -o json")?.contains("load-balancer-cleanup"))
         })?;
-        ensure!(ask(&address).is_err(), "{address} still answers");
+        ensure!(ask(&address).is_err(), "{address} still responds");
         self.kubectl.ok("delete service web")?;
         self.kubectl.ok(r#"delete service blue --wait=true --timeout=30s"#)?;
         let left = std::fs::read_dir(self.fleet.data().join("cloud-local/balancers"))?.count();
-        ensure!(left == 0, "{left} balancers are left");
+        ensure!(left == 0, "{left} load balancers are left");
         Ok(())
     }
 
@@ -224,7 +224,7 @@ spec:
         let cluster = self.client.cluster(&demo, &demo).await?;
         let operation = self.client.delete_cluster(&demo, &demo).await?;
         self.client.finished(&demo, operation.id, PATIENCE, |_| ()).await?;
-        ensure!(ask(&address).is_err(), "{address} still answers");
+        ensure!(ask(&address).is_err(), "{address} still responds");
         self.there_are_machines(0)?;
         for folder in ["machines", "balancers"] {
             let left = std::fs::read_dir(self.fleet.data().join("cloud-local").join(folder))?.count();
@@ -297,14 +297,14 @@ spec:
     fn until(&self, what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
         let deadline = Instant::now() + SOON;
         while !holds()? {
-            ensure!(Instant::now() < deadline, "{what}: not within {SOON:?}");
+            ensure!(Instant::now() < deadline, "timed out after {SOON:?} waiting until {what}");
             std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }
 
     fn until_it_answers(&self, address: &str, wanted: &str) -> Result<()> {
-        self.until(&format!("{address} answers with {wanted}"), || {
+        self.until(&format!("{address} responds with {wanted}"), || {
             Ok(ask(address).is_ok_and(|answer| answer.contains(wanted)))
         })
     }

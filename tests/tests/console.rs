@@ -57,7 +57,7 @@ fn what_is_missing_is_named() -> Result<()> {
 /// Runs one of the scripts in the browser, as the operator.
 fn walk(scripts: &Path, script: &str, fleet: &Fleet, more: impl FnOnce(&mut Command)) -> Result<()> {
     let password = std::fs::read_to_string(fleet.data().join("admin.password"))
-        .context("the password of the first account")?;
+        .context("failed to read the admin password")?;
     let pictures = pictures(script)?;
     // Chromium ends with the pipe to it.
     let mut command = bound("node", Signal::SIGKILL);
@@ -68,7 +68,7 @@ fn walk(scripts: &Path, script: &str, fleet: &Fleet, more: impl FnOnce(&mut Comm
         .env("CONSOLE_PASSWORD", password.trim())
         .env("CONSOLE_PICTURES", &pictures);
     more(&mut command);
-    let walked = output_of(command).context("cannot start node")?;
+    let walked = output_of(command).context("failed to start node")?;
     let said = String::from_utf8_lossy(&walked.stdout);
     println!("{said}");
     ensure!(
@@ -114,7 +114,7 @@ fn check([packages, chromium]: [PathBuf; 2]) -> Result<()> {
 
 /// An empty folder for the screenshots of this run of `script`.
 fn pictures(script: &str) -> Result<PathBuf> {
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().context("no target folder")?;
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().context("no target directory")?;
     let folder = target.join("screenshots").join(script.trim_end_matches(".mjs"));
     if folder.exists() {
         std::fs::remove_dir_all(&folder)?;

@@ -22,7 +22,7 @@ fn control_planes_serve_kubectl_and_the_cli() -> Result<()> {
     access(&fleet).context("access")?;
     bad_input(&fleet).context("bad input")?;
     the_cli(&fleet).context("the CLI")?;
-    the_wall(&fleet).context("the wall between clusters")?;
+    the_wall(&fleet).context("tenant isolation")?;
     everything_is_there_after_a_restart(&mut fleet).context("restart")?;
     Ok(())
 }
@@ -138,7 +138,7 @@ fn controllers(kubectl: &Kubectl) -> Result<()> {
     kubectl.until("get pods -l app=web --no-headers --ignore-not-found -o name", "", SOON)?;
     let deadline = std::time::Instant::now() + SOON;
     while !kubectl.ok("get replicasets,pods -l app=web -o name")?.trim().is_empty() {
-        ensure!(std::time::Instant::now() < deadline, "the garbage collector left something");
+        ensure!(std::time::Instant::now() < deadline, "the garbage collector did not delete all dependents");
         std::thread::sleep(Duration::from_millis(200));
     }
     Ok(())
@@ -168,7 +168,10 @@ fn access(fleet: &Fleet) -> Result<()> {
     ensure!(list("/api/v1/namespaces/default/pods")?["kind"] == "PodList");
     ensure!(list("/api/v1/namespaces/kube-system/pods")?["code"] == 403);
     kubectl.ok("delete rolebinding/reads role/reader serviceaccount/robot")?;
-    ensure!(list("/api/v1/namespaces/default/pods")?["code"] == 401, "its ServiceAccount is gone");
+    ensure!(
+        list("/api/v1/namespaces/default/pods")?["code"] == 401,
+        "the token must be invalid after its ServiceAccount is deleted"
+    );
     Ok(())
 }
 
@@ -289,7 +292,7 @@ fn the_cli(fleet: &Fleet) -> Result<()> {
         ensure!(error.contains(wanted), "{words:?}: {error}");
     }
     fleet.roadstead(&["cluster", "delete", "acme"])?;
-    ensure!(!kubectl.run("get configmap first")?.success, "a deleted cluster answers");
+    ensure!(!kubectl.run("get configmap first")?.success, "a deleted cluster still responds");
     ensure!(!fleet.roadstead(&["cluster", "list"])?.contains("acme"));
     Ok(())
 }
@@ -306,7 +309,7 @@ fn the_wall(fleet: &Fleet) -> Result<()> {
     let mixed = Kubeconfig { cert_pem: red.cert_pem.clone(), key_pem: red.key_pem.clone(), ..blue.clone() };
     let answer =
         runtime.block_on(ApiClient::new(&mixed)?.call(reqwest::Method::GET, "/api/v1/namespaces", None));
-    ensure!(answer.is_err(), "blue took red's certificate: {answer:?}");
+    ensure!(answer.is_err(), "blue accepted red's certificate: {answer:?}");
 
     // A token of red's ServiceAccount at blue's door.
     let path = fleet.data().join("red.kubeconfig");
@@ -316,7 +319,7 @@ fn the_wall(fleet: &Fleet) -> Result<()> {
         .request(reqwest::Method::GET, "/api/v1/namespaces")
         .bearer_auth(token.trim());
     let code = runtime.block_on(async { request.send().await })?.status();
-    ensure!(code == 401, "blue took red's token: {code}");
+    ensure!(code == 401, "blue accepted red's token: {code}");
 
     // An organisation's token sees that organisation and nothing else.
     let secret = fleet.roadstead(&["token", "create", "test", "--role", "admin", "--org", "red"])?;

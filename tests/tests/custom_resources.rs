@@ -18,16 +18,16 @@ fn custom_resources_work_as_upstreams() -> Result<()> {
     let run = || -> Result<()> {
         let kubectl = fleet.kubectl();
         let api = Api::new(&fleet)?;
-        soon_after_its_definition(&api).context("soon")?;
+        soon_after_its_definition(&api).context("time until usable")?;
         what_kubectl_shows(&kubectl).context("kubectl")?;
         what_is_written(&kubectl).context("writes")?;
         server_side_apply(&api).context("apply")?;
         what_depends_on_custom_objects(&kubectl).context("dependents")?;
-        who_may(&kubectl).context("rights")?;
+        who_may(&kubectl).context("authorization")?;
         names_and_conditions(&kubectl).context("names")?;
         documents_follow(&api).context("documents")?;
         many_objects(&api).context("many")?;
-        the_end(&kubectl).context("the end")
+        the_end(&kubectl).context("CRD deletion")
     };
     fleet.explain(run())
 }
@@ -101,7 +101,7 @@ fn soon_after_its_definition(api: &Api) -> Result<()> {
     }
     println!("definition to first object: {fastest:?}");
     // What a busy machine makes of it is not the promise's fault; the fastest of a few is.
-    ensure!(fastest < Duration::from_millis(100), "a definition was of use after {fastest:?} only");
+    ensure!(fastest < Duration::from_millis(100), "a CRD took {fastest:?} to become usable");
     Ok(())
 }
 
@@ -398,7 +398,10 @@ fn documents_follow(api: &Api) -> Result<()> {
         .header("content-type", "application/json-patch+json")
         .body(patch.to_string());
     api.runtime.block_on(async { request.send().await })?.error_for_status()?;
-    ensure!(api.get("/openapi/v3")?["paths"]["apis/stable.example.com/v1"] != before, "the hash has moved");
+    ensure!(
+        api.get("/openapi/v3")?["paths"]["apis/stable.example.com/v1"] != before,
+        "the document's hash must change"
+    );
     ensure!(
         api.get("/openapi/v2")?["definitions"]["com.example.stable.v1.CronTab"]["description"] == "Changed"
     );

@@ -48,8 +48,8 @@ fn an_idle_cluster_is_small() -> Result<()> {
 }
 
 fn resident_kib(fleet: &Fleet) -> Result<u64> {
-    let cell = fleet.children("cell")?.first().copied().context("no cell runs")?;
+    let cell = fleet.children("cell")?.first().copied().context("no cell is running")?;
     let status = std::fs::read_to_string(format!("/proc/{cell}/status"))?;
     let line = status.lines().find(|line| line.starts_with("RssAnon:")).context("no RssAnon")?;
-    Ok(line.split_whitespace().nth(1).context("no figure")?.parse()?)
+    Ok(line.split_whitespace().nth(1).context("RssAnon has no value")?.parse()?)
 }

@@ -40,7 +40,7 @@ fn acknowledged_objects_survive_kill_9() -> Result<()> {
 /// Starts the creates, kills the cell while they run, and says which were acknowledged.
 async fn round_of_creates(fleet: &Fleet, api: &ApiClient, round: usize) -> Result<BTreeSet<String>> {
     let cells = fleet.children("cell")?;
-    let cell = *cells.first().context("no cell runs")?;
+    let cell = *cells.first().context("no cell is running")?;
     let killed = Arc::new(AtomicBool::new(false));
     let killer = {
         let killed = killed.clone();
@@ -75,7 +75,7 @@ async fn serving_again(api: &ApiClient) -> Result<()> {
         if request.send().await.is_ok_and(|answer| answer.status() == 200) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "the cell did not come back");
+        ensure!(Instant::now() < deadline, "the cell did not restart");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -96,12 +96,12 @@ fn a_deleted_object_stays_deleted_and_revisions_only_grow() -> Result<()> {
         let made = api.create(path, &json!({"metadata": {"name": "gone"}})).await?;
         let (code, _) = api.call(Method::DELETE, &format!("{path}/gone"), None).await?;
         ensure!(code == 200);
-        let cell = *fleet.children("cell")?.first().context("no cell runs")?;
+        let cell = *fleet.children("cell")?.first().context("no cell is running")?;
         kill(Pid::from_raw(cell), Signal::SIGKILL)?;
         tokio::time::sleep(Duration::from_millis(100)).await;
         serving_again(&api).await?;
         let (code, _) = api.call(Method::GET, &format!("{path}/gone"), None).await?;
-        ensure!(code == 404, "a deleted object is back");
+        ensure!(code == 404, "a deleted object reappeared");
         let next = api.create(path, &json!({"metadata": {"name": "next"}})).await?;
         ensure!(revision(&next)? > revision(&made)? + 1, "{next} after {made}");
         Ok(())

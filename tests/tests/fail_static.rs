@@ -36,7 +36,7 @@ fn cell_and_gateway_serve_without_a_manager() -> Result<()> {
         let path = "/api/v1/namespaces/default/configmaps";
         while api.call(Method::GET, &format!("{path}/before"), None).await.map_or(0, |(code, _)| code) != 200
         {
-            ensure!(Instant::now() < deadline, "no answer without a manager");
+            ensure!(Instant::now() < deadline, "no response without a manager");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         api.create(path, &json!({"metadata": {"name": "without-a-manager"}})).await?;
@@ -49,11 +49,11 @@ fn start(fleet: &Fleet, verb: &str, config: &str) -> Result<Running> {
     let program = fleet.bare_command(verb).get_program().to_owned();
     let mut command = bound(program, Signal::SIGTERM);
     command.args([verb, "--config"]).arg(fleet.data().join(config)).stdout(Stdio::piped());
-    let mut child = dev_testkit::start(command).with_context(|| format!("{verb} does not start"))?;
+    let mut child = dev_testkit::start(command).with_context(|| format!("failed to start {verb}"))?;
     let stdout = child.stdout.take().context("no output")?;
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line)?;
     let running = Running(child);
-    ensure!(line.starts_with('{'), "{verb} said {line:?} instead of being ready");
+    ensure!(line.starts_with('{'), "{verb} printed {line:?} instead of its ready line");
     Ok(running)
 }

@@ -84,7 +84,8 @@ async fn seen(
 ) -> Result<()> {
     let mut heard = Vec::new();
     loop {
-        let event = next(events).await.with_context(|| format!("{what} was not told; heard: {heard:?}"))?;
+        let event =
+            next(events).await.with_context(|| format!("no event for {what}; received: {heard:?}"))?;
         if is_it(&event) {
             return Ok(());
         }
@@ -95,7 +96,8 @@ async fn seen(
 async fn next(
     events: &mut (impl futures::Stream<Item = Result<Event, fleet_client::events::EventsError>> + Unpin),
 ) -> Result<Event> {
-    let event = tokio::time::timeout(PATIENCE, events.next()).await.context("the stream is silent")?;
+    let event =
+        tokio::time::timeout(PATIENCE, events.next()).await.context("timed out waiting for an event")?;
     Ok(event.context("the stream ended")??)
 }
 
@@ -167,7 +169,9 @@ async fn the_proxy_speaks_for_people(fleet: &Fleet) -> Result<()> {
         let map = json!({"metadata": {"name": format!("watched-{number}")}});
         let made = plain.request(Method::POST, maps, &admin).json(&map).send().await?;
         ensure!(made.status() == StatusCode::CREATED, "{}", made.text().await?);
-        let chunk = tokio::time::timeout(PATIENCE, watch.chunk()).await.context("the watch is silent")??;
+        let chunk = tokio::time::timeout(PATIENCE, watch.chunk())
+            .await
+            .context("timed out waiting for a watch event")??;
         let text = String::from_utf8(chunk.context("the watch ended")?.to_vec())?;
         ensure!(text.contains(&format!("watched-{number}")), "{text}");
     }
@@ -228,7 +232,7 @@ async fn a_key_makes_one_of_everything(fleet: &Fleet) -> Result<()> {
 #[test]
 fn a_pool_s_machines_come_and_go() -> Result<()> {
     if !is_root() {
-        println!("machines are made of namespaces, which takes root");
+        println!("skipped: machines are made of namespaces, which needs root");
         return Ok(());
     }
     let fleet = Fleet::start(Options::default())?;
@@ -306,13 +310,15 @@ async fn follow_a_log(plain: &Plain, admin: &str) -> Result<()> {
         Ok(found["status"]["phase"] == "Running")
     })
     .await
-    .context("the pod does not run")?;
+    .context("the pod is not running")?;
     let mut log =
         plain.request(Method::GET, &format!("{pods}/ticking/log?follow=true"), admin).send().await?;
     ensure!(log.status() == StatusCode::OK, "{}", log.status());
     let mut text = String::new();
     while !text.contains("tick-4") {
-        let chunk = tokio::time::timeout(PATIENCE, log.chunk()).await.context("the log is silent")??;
+        let chunk = tokio::time::timeout(PATIENCE, log.chunk())
+            .await
+            .context("timed out waiting for log output")??;
         text += std::str::from_utf8(&chunk.context("the log ended")?)?;
     }
     drop(log);
@@ -451,12 +457,15 @@ fn a_join_token_is_one(
         // The key was for that one request.
         let client = fleet.client()?;
         let listed = client.join_tokens(acme, id).await?;
-        ensure!(listed.len() == 1 && listed[0].id == told.id, "{listed:?}, told {}", told.id);
+        ensure!(listed.len() == 1 && listed[0].id == told.id, "{listed:?}, returned {}", told.id);
         let api = ApiClient::new(&Kubeconfig::parse(&client.kubeconfig(acme, id).await?.kubeconfig)?)?;
         let secret = format!("/api/v1/namespaces/kube-system/secrets/bootstrap-token-{}", told.id);
         let kept = api.get(&secret).await?;
         let kept = STANDARD.decode(kept["data"]["token-secret"].as_str().unwrap_or_default())?;
-        ensure!(told.token == format!("{}.{}", told.id, String::from_utf8(kept)?), "another secret was told");
+        ensure!(
+            told.token == format!("{}.{}", told.id, String::from_utf8(kept)?),
+            "the returned secret differs from the stored one"
+        );
         anyhow::Ok(())
     })
 }
@@ -472,7 +481,7 @@ where
             return Ok(());
         }
         if Instant::now() > deadline {
-            return outcome.and_then(|_| bail!("it did not come to be within {PATIENCE:?}"));
+            return outcome.and_then(|_| bail!("the condition was not met within {PATIENCE:?}"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -22,7 +22,7 @@ const STATUS_WITHIN: Duration = Duration::from_secs(35);
 
 #[test]
 fn kubectl_runs_a_real_deployment_on_a_real_node() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let mut fleet = Fleet::start(Options { nodes: 1, ..Options::default() })?;
     let kubectl = fleet.kubectl();
     fleet.explain(session(&fleet, &kubectl))?;
@@ -72,7 +72,7 @@ fn a_pod_reaches_the_service_by_name(kubectl: &Kubectl) -> Result<()> {
             .split(' ')
             .collect();
     let answer = kubectl.ok_with(&words, "")?;
-    ensure!(answer.contains("web-"), "the Service did not answer with a pod's name: {answer}");
+    ensure!(answer.contains("web-"), "the Service did not respond with a pod's name: {answer}");
     Ok(())
 }
 
@@ -294,7 +294,7 @@ fn rollback_and_scale(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("scale deployment web --replicas=1")?;
     let deadline = Instant::now() + SOON;
     while kubectl.ok("get pods -l app=web -o name")?.lines().count() != 1 {
-        ensure!(Instant::now() < deadline, "pods did not go");
+        ensure!(Instant::now() < deadline, "the extra pods were not deleted");
         std::thread::sleep(Duration::from_millis(200));
     }
     ensure!(kubectl.ok(images)?.contains("demo:1"));
@@ -310,7 +310,7 @@ fn a_node_outlives_its_api_server(fleet: &Fleet, kubectl: &Kubectl) -> Result<()
     let pod = kubectl.ok("get pods -l app=web -o jsonpath={.items[0].metadata.name}")?;
     for round in 1..=2 {
         let cells = fleet.children("cell")?;
-        ensure!(!cells.is_empty(), "no cell runs");
+        ensure!(!cells.is_empty(), "no cell is running");
         for cell in cells {
             kill(Pid::from_raw(cell), Signal::SIGKILL)?;
         }
@@ -334,7 +334,7 @@ fn a_node_outlives_its_api_server(fleet: &Fleet, kubectl: &Kubectl) -> Result<()
 fn until(patience: Duration, what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + patience;
     while !is_so()? {
-        ensure!(Instant::now() < deadline, "{what} within {patience:?}");
+        ensure!(Instant::now() < deadline, "{what} after {patience:?}");
         std::thread::sleep(Duration::from_millis(200));
     }
     Ok(())
@@ -342,7 +342,7 @@ fn until(patience: Duration, what: &str, mut is_so: impl FnMut() -> Result<bool>
 
 /// Gives an image of node-1 one more name.
 fn tag_image(fleet: &Fleet, from: &str, to: &str) -> Result<()> {
-    let node = fleet.children("node")?.first().copied().context("no node runs")?;
+    let node = fleet.children("node")?.first().copied().context("no node is running")?;
     let configuration = std::fs::read_to_string(fleet.data().join("nodes/node-1/containerd.toml"))?;
     let socket =
         configuration.lines().find_map(|line| line.trim().strip_prefix("address = \"")?.strip_suffix('"'));
@@ -379,10 +379,10 @@ fn pods_survive_a_restart(fleet: &mut Fleet) -> Result<()> {
     ensure!(!left.contains("rs-"), "namespaces left behind after Ctrl-C: {left}");
     // What may run once has run once; what runs always counts on and remembers.
     kubectl.until("get pod once -o jsonpath={.status.phase}", "Failed", SOON)?;
-    ensure!(kubectl.ok("logs once")?.trim() == "ran", "a pod that may run once ran twice");
-    ensure!(restarts(&kubectl)? == before + 1, "restarts are counted anew");
+    ensure!(kubectl.ok("logs once")?.trim() == "ran", "a pod with restartPolicy Never ran twice");
+    ensure!(restarts(&kubectl)? == before + 1, "the restart count was reset");
     let last = format!("get pod {web} -o jsonpath={{.status.containerStatuses[0].lastState.terminated}}");
-    ensure!(kubectl.ok(&last)?.contains("exitCode"), "the last state is forgotten");
+    ensure!(kubectl.ok(&last)?.contains("exitCode"), "the last state was lost");
     kubectl.ok(&format!("logs {web} --previous"))?;
     kubectl.until(&format!("exec {web} -- timeout 5 wget -qO- http://web"), "web-", SOON)?;
     kubectl.ok("delete pod once --wait=false")?;

@@ -69,7 +69,7 @@ fn a_cluster_of_three_outlives_any_of_its_cells() -> Result<()> {
         api.create(CONFIG_MAPS, &config_map("the-last-one")).await?;
         let seen = tokio::time::timeout(Duration::from_secs(20), watcher).await???;
         let versions: Vec<u64> = seen.iter().map(|(_, version)| *version).collect();
-        ensure!(versions.is_sorted_by(|a, b| a < b), "events out of order or twice");
+        ensure!(versions.is_sorted_by(|a, b| a < b), "events are out of order or duplicated");
         let seen: BTreeSet<&String> = seen.iter().map(|(name, _)| name).collect();
         let missed: Vec<_> = acknowledged.keys().filter(|name| !seen.contains(name)).collect();
         ensure!(missed.is_empty(), "the watch never saw {missed:?}");
@@ -90,10 +90,10 @@ fn three_replicas_need_three_cells() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let fleet = Fleet::start(Options { cells: 2, demo: false, ..Options::default() })?;
     runtime.block_on(async {
-        let failed = create(&fleet, 3).await.err().context("it was made")?;
+        let failed = create(&fleet, 3).await.err().context("the cluster was created unexpectedly")?;
         let said = format!("{failed:#}");
         ensure!(said.contains("3 replicas need 3 cells, and the fleet has 2"), "{said}");
-        let failed = create(&fleet, 2).await.err().context("it was made")?;
+        let failed = create(&fleet, 2).await.err().context("the cluster was created unexpectedly")?;
         ensure!(format!("{failed:#}").contains("1, 3 or 5"), "{failed:#}");
         // A cluster of one is as before.
         let (client, cluster) = create(&fleet, 1).await?;
@@ -111,7 +111,7 @@ const POD: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "w
 /// A node has one tunnel, to one cell. It stays Ready and reachable through every replica, whichever cell dies.
 #[test]
 fn a_node_stays_ready_when_a_cell_dies() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = Fleet::start(Options { cells: CELLS, nodes: 1, ..Options::default() })?;
     let kubectl = fleet.kubectl();
     fleet.explain(node_session(&fleet, &kubectl))
@@ -131,11 +131,14 @@ fn node_session(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
         let until = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < until {
             if let Ok(nodes) = kubectl.ok("get nodes") {
-                ensure!(nodes.contains(" Ready "), "cell {cell} died and the node with it: {nodes}");
+                ensure!(
+                    nodes.contains(" Ready "),
+                    "the node is not Ready after cell {cell} was killed: {nodes}"
+                );
             }
             std::thread::sleep(Duration::from_secs(1));
         }
-        pid_of(fleet, cell).context("it did not come back")?;
+        pid_of(fleet, cell).context("the cell did not restart")?;
         for through in 1..=CELLS {
             reaches_the_node(fleet, through).context(format!("through cell {through}, after {cell}"))?;
         }
@@ -152,7 +155,7 @@ fn a_replica_that_leaves_sends_its_node_on(fleet: &Fleet, kubectl: &Kubectl) -> 
     (1..=CELLS).find_map(|cell| leaves(cell).ok()).context("the replica was not moved")?;
     is_reached()?;
     let log = std::fs::read_to_string(fleet.data().join("logs/node-1.log"))?;
-    ensure!(log.contains("asked to dial elsewhere"), "the tunnel was cut without a word");
+    ensure!(log.contains("requested a reconnect"), "the tunnel was closed without a redirect");
     Ok(())
 }
 
@@ -275,7 +278,7 @@ async fn kill_and_come_back(
     let api = ApiClient::new(kubeconfig)?;
     let name = format!("probe-{cell}-{}", killed.elapsed().as_nanos());
     let pause = loop {
-        ensure!(killed.elapsed() < Duration::from_secs(30), "not usable any more");
+        ensure!(killed.elapsed() < Duration::from_secs(30), "the cluster did not accept writes again");
         let request = api.request(Method::POST, CONFIG_MAPS).json(&config_map(&name));
         match request.timeout(Duration::from_secs(5)).send().await {
             Ok(answer) if matches!(answer.status().as_u16(), 201 | 409) => break killed.elapsed(),
@@ -284,7 +287,7 @@ async fn kill_and_come_back(
     };
     let wanted = work.acknowledged.lock().await.len();
     loop {
-        ensure!(killed.elapsed() < Duration::from_secs(60), "it did not come back");
+        ensure!(killed.elapsed() < Duration::from_secs(60), "the cell did not recover");
         tokio::time::sleep(Duration::from_millis(100)).await;
         if pid_of(fleet, cell).map_or(true, |pid| pid == before) {
             continue;
@@ -327,7 +330,7 @@ fn config_path(fleet: &Fleet, cell: u8) -> String {
 
 fn pid_of(fleet: &Fleet, cell: u8) -> Result<Pid> {
     let pids = fleet.children(&config_path(fleet, cell))?;
-    Ok(Pid::from_raw(*pids.first().context("the cell does not run")?))
+    Ok(Pid::from_raw(*pids.first().context("the cell is not running")?))
 }
 
 fn api_address(fleet: &Fleet, cell: u8) -> Result<SocketAddr> {

@@ -20,7 +20,7 @@ const EXAMPLES: u32 = 25;
 const ACCEPTABLE: &str = "[checks.positive_data_acceptance]
 expected-statuses = [\"2xx\", 401, 403, 404, 409, 422, 429, 503]
 
-# Which versions, providers, labels and points in time there are is more than a schema can say.
+# A schema cannot express which versions, providers, labels and points in time exist.
 [[operations]]
 include-operation-id = [\"create_cluster\", \"update_cluster\", \"create_node_pool\", \"update_node_pool\", \"restore_cluster\", \"fork_cluster\"]
 checks.positive_data_acceptance.enabled = false
@@ -63,7 +63,7 @@ impl Api {
                 Ok((status, answer)) if !status.is_server_error() => bail!("{key}: {status} {answer}"),
                 Ok(_) | Err(_) => {}
             }
-            ensure!(Instant::now() < deadline, "{key} was not answered for a minute");
+            ensure!(Instant::now() < deadline, "{key} did not complete within a minute");
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
@@ -146,7 +146,7 @@ fn keyed_requests_survive_kill_9() -> Result<()> {
         })?;
         for (early, answer) in early.iter().zip(&answers) {
             if let Some(early) = early {
-                ensure!(early == answer, "answered {early}, then {answer}");
+                ensure!(early == answer, "the response changed from {early} to {answer}");
             }
         }
         wanted.extend(answers);
@@ -154,8 +154,14 @@ fn keyed_requests_survive_kill_9() -> Result<()> {
     let page = runtime.block_on(api.get("/organizations?limit=500"))?;
     let listed = page["items"].as_array().ok_or_else(|| anyhow!("no items: {page}"))?;
     ensure!(listed.len() == ROUNDS * AT_ONCE, "{} organizations for {} requests", listed.len(), wanted.len());
-    ensure!(wanted.iter().all(|one| listed.contains(one)), "an answer is of what is not there");
-    println!("{ROUNDS} kills, {} keyed requests, {acknowledged} of them answered before", wanted.len());
+    ensure!(
+        wanted.iter().all(|one| listed.contains(one)),
+        "a response describes an organization that does not exist"
+    );
+    println!(
+        "{ROUNDS} kills, {} idempotent requests, {acknowledged} acknowledged before the kill",
+        wanted.len()
+    );
     Ok(())
 }
 
@@ -188,7 +194,10 @@ fn the_operator_signs_in() -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
     let mut fleet = Fleet::start(Options { demo: false, ..Options::default() })?;
     let file = fleet.data().join("admin.password");
-    ensure!(std::fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600, "others can read it");
+    ensure!(
+        std::fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600,
+        "the password file is readable by other users"
+    );
     let password = std::fs::read_to_string(&file)?;
     let api = Api::new(&fleet)?;
     let runtime = runtime()?;
@@ -233,11 +242,11 @@ fn silent_clients_are_let_go() -> Result<()> {
         (0..200).map(|_| TcpStream::connect(fleet.manager)).collect::<std::io::Result<_>>()?;
     let begun = Instant::now();
     runtime()?.block_on(api.get("/organizations"))?;
-    ensure!(begun.elapsed() < Duration::from_secs(5), "held up for {:?}", begun.elapsed());
+    ensure!(begun.elapsed() < Duration::from_secs(5), "the request was delayed for {:?}", begun.elapsed());
     for stream in &mut silent {
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
         // Zero bytes: the other side closed. A time-out is an error.
-        ensure!(stream.read(&mut [0u8; 1])? == 0, "the manager said something to a silent client");
+        ensure!(stream.read(&mut [0u8; 1])? == 0, "the manager sent data to an idle client");
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(100);
 
 #[test]
 fn what_goes_in_comes_out() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = Fleet::start(Options { nodes: 1, ..Options::default() })?;
     let kubectl = fleet.kubectl();
     let manifest = r#"
@@ -86,7 +86,7 @@ fn through_cat(kubectl: &Kubectl, client: Client) -> Result<()> {
     let (back, status) = converse(&mut child, sent.clone(), PATIENCE)?;
     ensure!(status.success(), "{status}");
     ensure!(back.len() == sent.len(), "{} of {} bytes came back", back.len(), sent.len());
-    ensure!(back == sent, "other bytes came back");
+    ensure!(back == sent, "the returned bytes differ");
     let rate = MUCH_BYTES as f64 / f64::from(1 << 20) / started.elapsed().as_secs_f64();
     println!("cat, {client:?}: {rate:.0} MiB/s");
     Ok(())
@@ -112,7 +112,7 @@ fn much_and_then_a_code(kubectl: &Kubectl, client: Client) -> Result<()> {
     let words = ["exec", "box", "--", "sh", "-c", "head -c 20000000 /dev/zero; exit 3"];
     let mut child = start(kubectl, client, &words)?;
     let (back, status) = converse(&mut child, Vec::new(), PATIENCE)?;
-    ensure!(back.len() == 20_000_000, "{} bytes came", back.len());
+    ensure!(back.len() == 20_000_000, "received {} bytes", back.len());
     ensure!(status.code() == Some(3), "{status}");
     Ok(())
 }
@@ -133,7 +133,7 @@ fn forwarded_both_ways(kubectl: &Kubectl, client: Client) -> Result<()> {
         let mut back = vec![0; sent.len()];
         stream.read_exact(&mut back).with_context(|| format!("round {round}"))?;
         writing.join().map_err(|_| anyhow!("the writer panicked"))??;
-        ensure!(back == sent, "other bytes came back in round {round}");
+        ensure!(back == sent, "the returned bytes differ in round {round}");
     }
     forward.child.kill()?;
     forward.child.wait()?;
@@ -155,7 +155,7 @@ impl Forward {
         std::thread::spawn(move || std::io::copy(&mut stdout, &mut std::io::sink()));
         // Forwarding from 127.0.0.1:40000 -> 9000
         let address = line.strip_prefix("Forwarding from ").and_then(|rest| rest.split(' ').next());
-        let address = address.ok_or_else(|| anyhow!("port-forward says {line:?}"))?.to_owned();
+        let address = address.ok_or_else(|| anyhow!("port-forward printed {line:?}"))?.to_owned();
         Ok(Forward { child, address })
     }
 }
@@ -180,13 +180,13 @@ fn those_who_do_not_read(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
     for (_, stdout) in &mut stalled {
         stdout.read_exact(&mut [0; 1])?;
     }
-    ensure!(sessions(fleet)? >= stalled.len(), "{} sessions are seen", sessions(fleet)?);
+    ensure!(sessions(fleet)? >= stalled.len(), "only {} sessions are open", sessions(fleet)?);
     let started = Instant::now();
     for _ in 0..5 {
         ensure!(kubectl.ok("exec box -- echo here")?.trim() == "here");
     }
     ensure!(started.elapsed() < Duration::from_secs(15), "others took {:?}", started.elapsed());
-    through_cat(kubectl, Client::WebSocket).context("beside stalled ones")?;
+    through_cat(kubectl, Client::WebSocket).context("with stalled sessions")?;
     for (child, _) in &mut stalled {
         child.kill()?;
         child.wait()?;
@@ -203,7 +203,7 @@ fn those_who_do_not_read(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
 
 /// Connections to the kubelet's port on the node.
 fn sessions(fleet: &Fleet) -> Result<usize> {
-    let node = fleet.children("node")?.first().copied().ok_or_else(|| anyhow!("no node runs"))?;
+    let node = fleet.children("node")?.first().copied().ok_or_else(|| anyhow!("no node is running"))?;
     let table = std::fs::read_to_string(format!("/proc/{node}/net/tcp"))?;
     // Local address, remote address, state 1: established.
     let is_session = |line: &&str| {
@@ -221,7 +221,7 @@ fn converse(
 ) -> Result<(Vec<u8>, std::process::ExitStatus)> {
     let mut stdin = child.stdin.take().ok_or_else(|| anyhow!("no input"))?;
     let mut stdout = child.stdout.take().ok_or_else(|| anyhow!("no output"))?;
-    let mut stderr = child.stderr.take().ok_or_else(|| anyhow!("no errors"))?;
+    let mut stderr = child.stderr.take().ok_or_else(|| anyhow!("no stderr stream"))?;
     // It may end before it has read everything; then what it says tells.
     std::thread::spawn(move || drop(stdin.write_all(&sent)));
     let (tell, told) = std::sync::mpsc::channel();
@@ -241,7 +241,7 @@ fn converse(
     }
     let status = child.wait()?;
     let said = complaints.join().unwrap_or_default();
-    let back = read.map_err(|_| anyhow!("nothing more came within {patience:?}: {said}"))??;
+    let back = read.map_err(|_| anyhow!("the output did not end within {patience:?}: {said}"))??;
     if !status.success() && !said.contains("exit code") {
         return Err(anyhow!("kubectl: {said}"));
     }

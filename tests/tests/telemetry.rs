@@ -43,7 +43,7 @@ fn a_request_is_seen_by_the_collector() -> Result<()> {
     ensure!(text(&request.resource, "service.name").as_deref() == Some("roadstead-cell"));
     ensure!(text(&request.span.attributes, "http.response.status_code").as_deref() == Some("200"));
     ensure!(text(&request.span.attributes, "tenant").is_some_and(|tenant| tenant.len() == 36));
-    ensure!(hex(&request.span.trace_id) != TRACE, "a stranger wrote into a trace of ours");
+    ensure!(hex(&request.span.trace_id) != TRACE, "an untrusted caller chose the trace ID");
 
     // What is in the buffer goes out with the process.
     ensure!(runtime.block_on(api.call(Method::GET, "/api/v1/namespaces/last", None))?.0 == 404);
@@ -78,7 +78,7 @@ fn a_fleet_without_its_collector_serves_and_stops() -> Result<()> {
     let started = Instant::now();
     fleet.stop()?;
     ensure!(started.elapsed() < Duration::from_secs(15), "stopping took {:?}", started.elapsed());
-    let warning = "does not take spans";
+    let warning = "failed to export spans";
     for file in std::fs::read_dir(fleet.data().join("logs"))? {
         let path = file?.path();
         let log = std::fs::read_to_string(&path)?;

@@ -55,7 +55,7 @@ async fn only_its_own_clients_wake_it(fleet: &Fleet) -> Result<Cluster> {
     let knocked_at =
         async || Ok(ask("/readyz", "").await? == 200 && cluster.temperature().await? == Hibernated);
     sleep(Duration::from_secs(2)).await;
-    until("it hibernates although a stranger keeps asking", knocked_at).await?;
+    until("it hibernates despite anonymous requests", knocked_at).await?;
 
     let wakes = cluster.logged(fleet, "woken")?;
     let guessed = format!("{}.0123456789abcdef", &token[..6]);
@@ -76,7 +76,7 @@ async fn only_its_own_clients_wake_it(fleet: &Fleet) -> Result<Cluster> {
     let labels: UpdateCluster = serde_json::from_value(json!({"labels": {"a": "b"}}))?;
     cluster.manager.update_cluster(&cluster.org, &cluster.name, &labels).await?;
     sleep(Duration::from_secs(1)).await;
-    ensure!(cluster.logged(fleet, "woken")? == wakes, "a stranger or a label woke it");
+    ensure!(cluster.logged(fleet, "woken")? == wakes, "an anonymous request or a label change woke it");
     ensure!(ask("/api", &token).await? == 200);
     until("the token woke it", async || Ok(cluster.logged(fleet, "woken")? == wakes + 1)).await?;
 
@@ -178,15 +178,16 @@ async fn it_dozes_with_a_node_and_notices_its_death(fleet: &Fleet) -> Result<()>
         ensure!(revision(&lease)? > before, "{lease}");
         Ok(cluster.temperature().await? == Dozing)
     };
-    until("it dozes", &mut dozes_after_renewal).await?;
-    let dozed = cluster.logged(fleet, "dozing")?;
+    until("it is idle", &mut dozes_after_renewal).await?;
+    let dozed = cluster.logged(fleet, "cluster is idle")?;
     api.create("/api/v1/namespaces", &json!({"metadata": {"name": "later"}})).await?;
     shows(&mut accounts, "\"default\"").await.context("the controllers did not start")?;
-    let again = async || Ok(dozes_after_renewal().await? && cluster.logged(fleet, "dozing")? > dozed);
-    until("it dozes again", again).await?;
+    let again =
+        async || Ok(dozes_after_renewal().await? && cluster.logged(fleet, "cluster is idle")? > dozed);
+    until("it is idle again", again).await?;
 
     let died = Instant::now();
-    until("the silence is noticed", async || Ok(cluster.temperature().await? == Active)).await?;
+    until("the missing heartbeats are detected", async || Ok(cluster.temperature().await? == Active)).await?;
     shows(&mut nodes, "NodeStatusUnknown").await?;
     ensure!(died.elapsed() > Duration::from_secs(35), "it had no grace period: {:?}", died.elapsed());
     Ok(())
@@ -205,10 +206,13 @@ async fn what_is_packed_is_read_back(fleet: &Fleet) -> Result<()> {
         ensure!(code == 200, "{written}");
         versions.push(written);
     }
-    for said in ["doze: packed", "history packed"] {
+    for said in ["compressed unused objects", "compressed event history"] {
         until(said, async || Ok(logged(fleet, &[said])? > 0)).await?;
     }
-    ensure!(Some(&cluster.api.get(&path).await?) == versions.last(), "it was unpacked as something else");
+    ensure!(
+        Some(&cluster.api.get(&path).await?) == versions.last(),
+        "the object changed after decompression"
+    );
 
     let from_first = format!("{MAPS}?watch=1&fieldSelector=metadata.name%3Dlarge&resourceVersion={first}");
     let (mut watch, mut seen) = (cluster.watch(&from_first).await?, String::new());
@@ -217,7 +221,10 @@ async fn what_is_packed_is_read_back(fleet: &Fleet) -> Result<()> {
     }
     for (line, version) in seen.lines().zip(versions) {
         let event: Value = serde_json::from_str(line)?;
-        ensure!(event == json!({"type": "MODIFIED", "object": version}), "not as written: {line:.300}");
+        ensure!(
+            event == json!({"type": "MODIFIED", "object": version}),
+            "the event differs from the write: {line:.300}"
+        );
     }
     Ok(())
 }
@@ -308,7 +315,7 @@ async fn shows(watch: &mut Response, text: &str) -> Result<()> {
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let started = Instant::now();
     while !holds().await.context(what.to_owned())? {
-        ensure!(started.elapsed() < PATIENCE, "never: {what}");
+        ensure!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
         sleep(POLL).await;
     }
     Ok(())

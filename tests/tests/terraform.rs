@@ -49,7 +49,10 @@ fn the_quickstart_works() -> Result<()> {
     terraform.apply()?;
     assert_eq!(terraform.attribute("roadstead_cluster.quickstart", "id")?, id);
     ensure!(fleet.roadstead(&["cluster", "list", "--org", "demo"])?.contains("renamed"));
-    ensure!(Kubectl::new(&kubeconfig).ok("get namespaces")?.contains("default"), "renamed and cut off");
+    ensure!(
+        Kubectl::new(&kubeconfig).ok("get namespaces")?.contains("default"),
+        "the kubeconfig stopped working after the rename"
+    );
 
     // Taken out and brought back.
     terraform.ok(&["state", "rm", "roadstead_node_pool.workers"])?;
@@ -66,7 +69,7 @@ fn the_quickstart_works() -> Result<()> {
 
     terraform.set("ROADSTEAD_TOKEN", "rs_wrong");
     let said = terraform.complaint(&["plan", "-no-color"])?;
-    ensure!(said.contains("The token is wrong or has expired"), "{said}");
+    ensure!(said.contains("The token is invalid or has expired"), "{said}");
     terraform.set("ROADSTEAD_TOKEN", "");
 
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
@@ -108,7 +111,7 @@ fn a_login_or_the_folder_of_up_is_enough() -> Result<()> {
         terraform.init()?;
         let said = terraform.complaint(&["plan", "-no-color"])?;
         ensure!(
-            said.contains("No manager's address") && said.contains("`roadstead login`"),
+            said.contains("Missing manager address") && said.contains("`roadstead login`"),
             "{name}: {said}"
         );
         prepare(&fleet, &home).context(name)?;
@@ -161,7 +164,7 @@ enum Victim {
 
 #[test]
 fn a_killed_apply_converges_and_leaves_nothing_twice() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let mut fleet = Fleet::start(Options::default())?;
     for (victim, moment) in [
@@ -204,7 +207,7 @@ fn killed(
         if reached {
             break (clusters, pools);
         }
-        ensure!(Instant::now() < deadline, "never came so far: {clusters:?} {pools:?}");
+        ensure!(Instant::now() < deadline, "the kill point was never reached: {clusters:?} {pools:?}");
         std::thread::sleep(Duration::from_millis(2));
     };
     match victim {
@@ -216,7 +219,7 @@ fn killed(
     }
     // Where the manager was killed the apply may have waited for it, and come to its end, or not.
     while apply.try_wait()?.is_none() {
-        ensure!(Instant::now() < deadline, "the first apply does not end");
+        ensure!(Instant::now() < deadline, "the first apply did not finish");
         std::thread::sleep(Duration::from_millis(50));
     }
     terraform.apply()?;

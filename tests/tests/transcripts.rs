@@ -45,7 +45,7 @@ fn kubectl_and_helm_hear_what_they_always_heard() -> Result<()> {
         let play = |version| Person::new(&homes, version, &kubeconfig)?.says(&KUBECTL_ALONE, version);
         return judge(kubectls.into_iter().map(play).collect::<Result<_>>()?);
     }
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let words = vec!["--local-machines-for=acme".to_owned()];
     let fleet = Fleet::start(Options { demo: false, words, ..Options::default() })?;
     fleet.roadstead(&["org", "create", "acme"])?;
@@ -181,10 +181,10 @@ fn every_verb_is_tried() -> Result<()> {
         scripts.iter().flat_map(Transcript::commands).map(|command| format!("{command} ")).collect();
     let mut verbs = BTreeSet::new();
     collect_verbs(&kubectl, &[], &mut verbs)?;
-    ensure!(verbs.len() > 90, "`kubectl --help` is not understood: {verbs:?}");
+    ensure!(verbs.len() > 90, "failed to parse `kubectl --help`: {verbs:?}");
     let is_tried = |verb: &String| said.iter().any(|said| said.contains(&format!("kubectl {verb} ")));
     let untried: Vec<&String> = verbs.iter().filter(|verb| !is_tried(verb)).collect();
-    ensure!(untried.is_empty(), "nobody says {untried:?}");
+    ensure!(untried.is_empty(), "no transcript runs {untried:?}");
     Ok(())
 }
 

@@ -18,7 +18,7 @@ fn refused(fleet: &Fleet, words: &[&str]) -> Result<String> {
         .output()?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.code() == Some(1), "{:?}: {said}", output.status);
-    ensure!(!String::from_utf8_lossy(&output.stdout).contains("ready in"), "it came up");
+    ensure!(!String::from_utf8_lossy(&output.stdout).contains("ready in"), "`up` started unexpectedly");
     Ok(said)
 }
 
@@ -50,7 +50,7 @@ fn a_fleet_starts_on_its_own_database_alone() -> Result<()> {
         }
         Ok(())
     };
-    let names = ["manager.db", "knows nothing of the fleet", "--adopt-database", "--database"];
+    let names = ["manager.db", "has no record of the fleet", "--adopt-database", "--database"];
     whole(&refused(&fleet, &[])?, &names)?;
     std::fs::write(&database, "")?;
     whole(&refused(&fleet, &[])?, &names)?;
@@ -65,9 +65,9 @@ fn a_fleet_starts_on_its_own_database_alone() -> Result<()> {
     // And one without a folder: the second fleet's database under a new one.
     std::fs::remove_file(other.data().join("fleet.json"))?;
     std::fs::remove_dir_all(other.data().join("cells"))?;
-    whole(&refused(&other, &[])?, &["is the database of another fleet", "is not its folder"])?;
+    whole(&refused(&other, &[])?, &["is the database of another fleet", "is not its data directory"])?;
 
-    ensure!(std::fs::read(fleet.data().join("admin.password"))? == password, "another password");
+    ensure!(std::fs::read(fleet.data().join("admin.password"))? == password, "the password changed");
     std::fs::rename(&away, &database)?;
     fleet.start_again()?;
     sign_in(&fleet)?;
@@ -94,9 +94,9 @@ fn a_fleet_starts_on_its_own_database_alone() -> Result<()> {
     // It may have ended, which the next lines tell.
     let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT);
     child.wait()?;
-    ensure!(came_up, "--adopt-database does not help");
+    ensure!(came_up, "`up` did not start with --adopt-database");
     signed_in?;
-    ensure!(std::fs::read(anew.data().join("admin.password"))? == password, "another password");
+    ensure!(std::fs::read(anew.data().join("admin.password"))? == password, "the password changed");
     anew.start_again()?;
     sign_in(&anew)
 }

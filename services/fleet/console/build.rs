@@ -22,13 +22,14 @@ fn main() {
     files.sort();
     let mut table = String::from("&[\n");
     for (nth, file) in files.iter().enumerate() {
-        let name = file.strip_prefix(&dist).expect("below dist").to_str().expect("names we made are UTF-8");
+        let name =
+            file.strip_prefix(&dist).expect("below dist").to_str().expect("file names in dist are UTF-8");
         let bytes = std::fs::read(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let mut hasher = DefaultHasher::new();
         hasher.write(&bytes);
         writeln!(
             table,
-            "File {{ path: {name:?}, content_type: {:?}, etag: \"\\\"{:016x}\\\"\", plain: include_bytes!({:?}), \
+            "EmbeddedFile {{ path: {name:?}, content_type: {:?}, etag: \"\\\"{:016x}\\\"\", plain: include_bytes!({:?}), \
              gzip: {}, brotli: {} }},",
             content_type(name),
             hasher.finish(),
@@ -36,7 +37,7 @@ fn main() {
             twin(file, "gz", &out.join(format!("{nth}.gz"))),
             twin(file, "br", &out.join(format!("{nth}.br"))),
         )
-        .expect("a string takes what is written");
+        .expect("writing to a String cannot fail");
     }
     table.push_str("]\n");
     std::fs::write(out.join("files.rs"), table).expect("OUT_DIR can be written");
@@ -45,7 +46,7 @@ fn main() {
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
     let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
     for entry in entries {
-        let path = entry.expect("a folder that can be read").path();
+        let path = entry.expect("the directory is readable").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() {
             collect(&path, files);

@@ -42,7 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .arg(out.join("pause"))
         .status()?;
     if !status.success() {
-        return Err(format!("building {} failed", pause.display()).into());
+        return Err(format!("failed to build {}", pause.display()).into());
     }
     Ok(())
 }

@@ -35,21 +35,24 @@ const PROTOCOL: &str = "6";
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     #[error(
-        "this is a Terraform plug-in: Terraform starts it by itself. Name the provider in `required_providers` \
-         and run `terraform init`"
+        "this is a Terraform plug-in and cannot be run directly. Add the provider to \
+         `required_providers` and run `terraform init`"
     )]
     NotTerraform,
-    #[error("this Terraform speaks plug-in protocol {0}, and this provider 6; use Terraform 1.0 or newer")]
+    #[error(
+        "this Terraform supports plug-in protocol {0}, but the provider requires 6; use Terraform 1.0 or \
+     newer"
+    )]
     Protocol(String),
-    #[error("Terraform gave no certificate (PLUGIN_CLIENT_CERT); use Terraform 1.0 or newer")]
+    #[error("Terraform did not pass a certificate (PLUGIN_CLIENT_CERT); use Terraform 1.0 or newer")]
     NoCertificate,
-    #[error("Terraform's certificate is not readable")]
+    #[error("failed to parse Terraform's certificate")]
     Certificate(#[source] rustls::pki_types::pem::Error),
-    #[error("a certificate cannot be made")]
+    #[error("failed to generate a certificate")]
     Make(#[source] rcgen::Error),
-    #[error("TLS cannot be set up")]
+    #[error("failed to set up TLS")]
     Tls(#[source] rustls::Error),
-    #[error("no socket in {folder}")]
+    #[error("failed to create a socket in {folder}")]
     Socket {
         folder: String,
         #[source]
@@ -203,10 +206,10 @@ mod tests {
             (cookie, Some("6"), Some(&cert), "fine"),
             (None, Some("6"), Some(&cert), "this is a Terraform plug-in"),
             (Some("x"), Some("6"), Some(&cert), "this is a Terraform plug-in"),
-            (cookie, Some("4,5"), Some(&cert), "this Terraform speaks plug-in protocol 4,5"),
-            (cookie, None, Some(&cert), "this Terraform speaks plug-in protocol "),
-            (cookie, Some("6"), None, "Terraform gave no certificate"),
-            (cookie, Some("6"), Some("---"), "Terraform's certificate is not readable"),
+            (cookie, Some("4,5"), Some(&cert), "this Terraform supports plug-in protocol 4,5"),
+            (cookie, None, Some(&cert), "this Terraform supports plug-in protocol "),
+            (cookie, Some("6"), None, "Terraform did not pass a certificate"),
+            (cookie, Some("6"), Some("---"), "failed to parse Terraform's certificate"),
         ] {
             let offer = Offer::from_env(|name| {
                 let value = match name {

@@ -102,8 +102,11 @@ impl Call {
     pub fn organization(&self, object: &Object) -> Result<Slug, Diagnostic> {
         match object.text("organization") {
             Some(text) => text.parse().map_err(|_| {
-                Diagnostic::error("Invalid organization", format!("{text:?} is no name of an organisation."))
-                    .at("organization")
+                Diagnostic::error(
+                    "Invalid organization",
+                    format!("{text:?} is not a valid organization name."),
+                )
+                .at("organization")
             }),
             None => self.api.organization.clone().ok_or_else(no_organization),
         }
@@ -213,10 +216,11 @@ pub enum CreateError {
     #[error(transparent)]
     Client(#[from] ClientError),
     #[error(
-        "the note that would make a repeated creation harmless cannot be written to Terraform's data folder"
+        "failed to write the creation journal, which prevents duplicate resources, to Terraform's data \
+         directory"
     )]
     Journal(#[source] std::io::Error),
-    #[error("the request cannot be written down")]
+    #[error("failed to serialize the request")]
     Request(#[source] serde_json::Error),
 }
 
@@ -247,9 +251,9 @@ pub enum WaitError {
 
 pub fn no_organization() -> Diagnostic {
     Diagnostic::error(
-        "No organization",
-        "Neither this resource nor the provider names one. Set `organization` here or in the provider \
-         block, or ROADSTEAD_ORG in the environment.",
+        "Missing organization",
+        "Neither the resource nor the provider sets an organization. Set `organization` in the resource \
+         or the provider block, or set ROADSTEAD_ORG in the environment.",
     )
     .at("organization")
 }
@@ -267,19 +271,17 @@ fn refused(doing: &str, error: &(dyn std::error::Error + 'static), status: Optio
     }
     let hint = match status {
         Some(401) => {
-            " The token is wrong or has expired: give another one (`token_file`, ROADSTEAD_TOKEN_FILE)."
+            " The token is invalid or has expired. Set a valid token with `token_file` or ROADSTEAD_TOKEN_FILE."
         }
         Some(403) => {
-            " The token's role does not allow it: use one of an admin or developer of the organisation."
+            " The token's role does not allow this action. Use a token with the admin or developer role in the organization."
         }
-        Some(404) => {
-            " Either it does not exist, or this token does not see it: check the names and the token."
-        }
-        Some(409) => " Bring what exists under Terraform with `terraform import`, or choose another name.",
-        Some(429) => " Wait a little and apply again.",
+        Some(404) => " It does not exist, or the token has no access to it. Check the names and the token.",
+        Some(409) => " Import the existing resource with `terraform import`, or choose another name.",
+        Some(429) => " Wait a moment and apply again.",
         Some(400 | 422) => " Correct the configuration.",
-        Some(_) => " The manager's log says more; apply again once it is well.",
-        None => " Check that the manager runs and that `server` and `ca_cert_file` are its own.",
+        Some(_) => " See the manager's log for details, and apply again when the problem is resolved.",
+        None => " Check that the manager is running and that `server` and `ca_cert_file` match it.",
     };
     let stop = if why.ends_with('.') { "" } else { "." };
     Diagnostic::error(format!("Cannot {doing}"), format!("{why}{stop}{hint}"))
@@ -302,16 +304,16 @@ impl WaitError {
     pub fn told(self, doing: &str) -> Diagnostic {
         match self {
             WaitError::Late(last) => Diagnostic::error(
-                format!("Gave up waiting to {doing}"),
-                format!("It is still going on: {last}. Set a longer time in `timeouts`."),
+                format!("Timed out waiting to {doing}"),
+                format!("The operation is still in progress: {last}. Increase the limit in `timeouts`."),
             ),
             WaitError::Stopped(last) => Diagnostic::error(
                 format!("Interrupted while waiting to {doing}"),
-                format!("It goes on without Terraform: {last}. Apply again to see how it ended."),
+                format!("The operation continues without Terraform: {last}. Apply again to see its result."),
             ),
             WaitError::Failed(why) => Diagnostic::error(
                 format!("Failed to {doing}"),
-                format!("{why}. Correct the cause and apply again."),
+                format!("{why}. Fix the cause and apply again."),
             ),
             WaitError::Client(error) => client_refused(doing, &error),
         }

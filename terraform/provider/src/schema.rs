@@ -215,7 +215,7 @@ fn fit_all(attributes: &[Attribute], value: Value) -> Result<Value, ValueError> 
         Value::Map(items) => items,
         Value::Null => return Ok(Value::Null),
         Value::Unknown => return Ok(Value::Unknown),
-        _ => return Err(ValueError::Unexpected("something that is no object")),
+        _ => return Err(ValueError::Unexpected("a value that is not an object")),
     };
     let mut fitting = BTreeMap::new();
     for attribute in attributes {

@@ -33,11 +33,11 @@ const FAREWELL: Duration = Duration::from_secs(2);
 pub enum ServeError {
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    #[error("no working directory")]
+    #[error("failed to get the working directory")]
     WorkingDir(#[source] std::io::Error),
-    #[error("cannot answer Terraform")]
+    #[error("failed to write the handshake line to Terraform")]
     Line(#[source] std::io::Error),
-    #[error("serving ended")]
+    #[error("the gRPC server failed")]
     Serve(#[source] tonic::transport::Error),
 }
 

@@ -119,16 +119,16 @@ impl Server {
                 Ok(Call { api: *api, until: Instant::now() + patience, key: key.to_owned() })
             }
             Configured::Unknown(names) => Err(Diagnostic::error(
-                "The provider's configuration is not known yet",
+                "Provider configuration is not known yet",
                 format!(
-                    "{} of the provider depends on something that is still to be made. Make that first \
-                     (`terraform apply -target=…`), then apply again.",
+                    "These provider arguments depend on resources that do not exist yet: {}. Create \
+                     those first with `terraform apply -target=ADDRESS`, then apply again.",
                     names.join(", ")
                 ),
             )),
             Configured::NotYet => Err(Diagnostic::error(
-                "The provider is not configured",
-                "Terraform asked for a change before it configured the provider. Run `terraform init` again.",
+                "Provider is not configured",
+                "Terraform requested a change before it configured the provider. Run `terraform init` again.",
             )),
         }
     }
@@ -217,8 +217,7 @@ impl Server {
                 Err(failed) => {
                     let mut why = failed.why;
                     if failed.left.is_some() {
-                        why.detail += " It exists: the next apply replaces it, unless you keep it with \
-                                       `terraform untaint` and its address.";
+                        why.detail += " The resource was created but is tainted, so the next apply replaces it. To keep it, run `terraform untaint` with its address.";
                     }
                     (failed.left, vec![why])
                 }
@@ -250,9 +249,9 @@ impl Server {
         };
         if let Configured::Unknown(names) = self.configured() {
             let warning = Diagnostic::warning(
-                format!("{} was not looked at", request.type_name),
+                format!("{} was not refreshed", request.type_name),
                 format!(
-                    "{} of the provider is not known yet; what changed outside is not seen.",
+                    "These provider arguments are not known yet: {}. Changes made outside Terraform cannot be detected.",
                     names.join(", ")
                 ),
             );
@@ -295,9 +294,10 @@ impl Server {
         let schema = self.resource(&request.type_name).map_err(one)?.schema();
         if request.version > 0 {
             return Err(one(Diagnostic::error(
-                "The state is from a newer provider",
+                "State was written by a newer provider",
                 format!(
-                    "It has schema version {} of {}, and this provider knows 0. Use the provider's newer version.",
+                    "The state has schema version {} for {}, but this provider supports only version 0. \
+                     Upgrade the provider.",
                     request.version, request.type_name
                 ),
             )));
@@ -305,8 +305,8 @@ impl Server {
         let raw = request.raw_state.as_ref().map(|raw| raw.json.as_slice()).unwrap_or_default();
         let state = Value::from_json(raw).and_then(|value| schema.fit(value)).map_err(|error| {
             one(Diagnostic::error(
-                format!("The state of a {} is not readable", request.type_name),
-                format!("{error}. Take it out with `terraform state rm` and import it again."),
+                format!("Cannot read the state of a {}", request.type_name),
+                format!("{error}. Remove the resource with `terraform state rm` and import it again."),
             ))
         })?;
         Ok(state.map_or_else(null, |state| encode(&schema, &state)))
@@ -333,7 +333,7 @@ impl Server {
             && let Err(error) = api.journal.settle(id)
         {
             // The note stays until it is too old to be used; nothing is lost by it.
-            eprintln!("a note of a finished creation was not removed: {error}");
+            eprintln!("failed to remove a completed creation from the journal: {error}");
         }
     }
 
@@ -344,8 +344,8 @@ impl Server {
 
 fn unknown_type(type_name: &str) -> Diagnostic {
     Diagnostic::error(
-        format!("There is no {type_name}"),
-        "This version of the provider does not have it. Correct the name, or use a newer version.",
+        format!("Unknown type {type_name}"),
+        "This version of the provider does not support the type. Check the name, or upgrade the provider.",
     )
 }
 
@@ -378,8 +378,8 @@ fn decode(schema: &Schema, value: Option<&Dynamic>) -> Result<Option<Object>, Fo
     };
     read.and_then(|value| schema.fit(value)).map_err(|error| {
         one(Diagnostic::error(
-            "Terraform and this provider do not understand each other",
-            format!("{error}. Run `terraform init -upgrade`; if that does not help, report it."),
+            "Cannot decode a value from Terraform",
+            format!("{error}. Run `terraform init -upgrade`. If the error persists, report it as a bug."),
         ))
     })
 }
@@ -509,9 +509,9 @@ impl Provider for Server {
     async fn move_resource_state(&self, request: Request<MoveRequest>) -> Answer<MoveAnswer> {
         let request = request.get_ref();
         let why = Diagnostic::error(
-            format!("A {} cannot become a {}", request.source_type_name, request.target_type_name),
-            "This provider moves state within one type only. Take it out with `terraform state rm`, or a \
-             `removed` block, and import it as what it is to be.",
+            format!("Cannot move a {} to a {}", request.source_type_name, request.target_type_name),
+            "This provider cannot move state between resource types. Remove the resource with `terraform \
+             state rm` or a `removed` block, and import it as the new type.",
         );
         Ok(Response::new(MoveAnswer { target_state: None, diagnostics: told(&[why]) }))
     }

@@ -20,23 +20,35 @@ const DATA_FOLDER: &str = ".roadstead";
 
 pub fn schema() -> Schema {
     Schema {
-        description: "Clusters, node pools and tokens of a Roadstead fleet. Without any of these, the login \
-                      that `roadstead login` stored is used, or the fleet that `roadstead up` runs in \
-                      `.roadstead` above the working directory.",
+        description: "Manages the clusters, node pools and tokens of a Roadstead fleet. If no connection settings are \
+         given, the provider uses the login stored by `roadstead login`, or else the fleet that \
+         `roadstead up` runs from a `.roadstead` directory in or above the working directory.",
         attributes: vec![
-            Attribute::text("server", "The manager, `https://HOST:PORT`. Or `ROADSTEAD_SERVER`.")
-                .checked(check_server),
-            Attribute::text("token", "API token. Or `ROADSTEAD_TOKEN`; better a file than either.")
-                .sensitive(),
-            Attribute::text("token_file", "File that holds the API token. Or `ROADSTEAD_TOKEN_FILE`."),
-            Attribute::text("ca_cert", "The manager's CA certificate, PEM. Or `ROADSTEAD_CA_CERT`."),
+            Attribute::text(
+                "server",
+                "Address of the manager, as `https://HOST:PORT`. Can also be set with `ROADSTEAD_SERVER`.",
+            )
+            .checked(check_server),
+            Attribute::text(
+                "token",
+                "API token. Can also be set with `ROADSTEAD_TOKEN`. Prefer `token_file`.",
+            )
+            .sensitive(),
+            Attribute::text(
+                "token_file",
+                "Path of a file that contains the API token. Can also be set with `ROADSTEAD_TOKEN_FILE`.",
+            ),
+            Attribute::text(
+                "ca_cert",
+                "CA certificate of the manager in PEM format. Can also be set with `ROADSTEAD_CA_CERT`.",
+            ),
             Attribute::text(
                 "ca_cert_file",
-                "File that holds the manager's CA certificate. Or `ROADSTEAD_CA_FILE`.",
+                "Path of a file that contains the manager's CA certificate. Can also be set with `ROADSTEAD_CA_FILE`.",
             ),
             Attribute::text(
                 "organization",
-                "The organisation of resources that name none. Or `ROADSTEAD_ORG`.",
+                "Default organization for resources and data sources. Can also be set with `ROADSTEAD_ORG`.",
             )
             .checked(checks::name),
         ],
@@ -56,7 +68,7 @@ fn server_from(text: &str) -> Result<String, String> {
         Some(host) if !host.is_empty() && !host.contains(['/', '@', '?', '#', ' ']) => {
             Ok(format!("https://{host}"))
         }
-        _ => Err(format!("{text:?} is no address of a manager; one is https://HOST:PORT.")),
+        _ => Err(format!("{text:?} is not a valid manager address. Use the form https://HOST:PORT.")),
     }
 }
 
@@ -70,7 +82,7 @@ pub struct Settings {
 
 impl std::fmt::Debug for Settings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Settings")
+        f.debug_struct("ProviderSettings")
             .field("server", &self.server)
             .field("organization", &self.organization)
             .finish_non_exhaustive()
@@ -119,7 +131,7 @@ impl Settings {
             std::fs::read_to_string(&path).map_err(|error| {
                 Diagnostic::error(
                     format!("Cannot read {attribute}"),
-                    format!("{}: {error}. Name a file that this user can read.", path.display()),
+                    format!("{}: {error}. Set it to a file that the current user can read.", path.display()),
                 )
                 .at(attribute)
             })
@@ -145,7 +157,7 @@ impl Settings {
         let mut organization = given("organization", "ROADSTEAD_ORG").and_then(|text| {
             let parsed: Result<Slug, _> = text.parse();
             if parsed.is_err() {
-                let why = format!("{text:?} is no name of an organisation.");
+                let why = format!("{text:?} is not a valid organization name.");
                 wrong.push(Diagnostic::error("Invalid organization", why).at("organization"));
             }
             parsed.ok()
@@ -163,19 +175,20 @@ impl Settings {
         let mut missing = |what: &str, attribute: &str, variables: &str| {
             let detail = format!(
                 "Set `{attribute}` in the provider block or {variables} in the environment, sign in with \
-                 `roadstead login`, or work below the folder of a running `roadstead up`."
+                 `roadstead login`, or run Terraform in or below the directory of a running `roadstead \
+                 up`."
             );
-            wrong.push(Diagnostic::error(format!("No {what}"), detail).at(attribute));
+            wrong.push(Diagnostic::error(format!("Missing {what}"), detail).at(attribute));
         };
         let empty = |value: &Option<String>| value.as_deref().is_none_or(|text| text.trim().is_empty());
         if empty(&server) {
-            missing("manager's address", "server", "ROADSTEAD_SERVER");
+            missing("manager address", "server", "ROADSTEAD_SERVER");
         } else {
             if empty(&token) {
                 missing("API token", "token_file", "ROADSTEAD_TOKEN_FILE (or ROADSTEAD_TOKEN)");
             }
             if empty(&ca) {
-                missing("CA certificate of the manager", "ca_cert_file", "ROADSTEAD_CA_FILE");
+                missing("manager CA certificate", "ca_cert_file", "ROADSTEAD_CA_FILE");
             }
         }
         match (server, token, ca) {
@@ -289,8 +302,8 @@ mod tests {
             (&[("token_file", "token")], &[("ROADSTEAD_TOKEN", "rs_env")], "https://up:1 rs_file CA-up"),
             // The stored token is for the stored server alone.
             (&[("server", "https://up:1")], &[], "https://up:1 rs_up CA-up"),
-            (&[("server", "https://evil:1")], &[], "No API token, No CA certificate of the manager"),
-            (&[], &[("ROADSTEAD_DATA", "nowhere")], "No manager's address"),
+            (&[("server", "https://evil:1")], &[], "Missing API token, Missing manager CA certificate"),
+            (&[], &[("ROADSTEAD_DATA", "nowhere")], "Missing manager address"),
             (&[], &[("ROADSTEAD_DATA", "../../.roadstead")], "https://up:1 rs_up CA-up"),
             (&[], &[("ROADSTEAD_CONFIG", "HERE/config")], "https://in:1 rss_in CA-in acme"),
             (&[], &[("ROADSTEAD_CONFIG", "HERE/none")], "https://up:1 rs_up CA-up"),

@@ -34,11 +34,11 @@ pub enum Value {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ValueError {
-    #[error("Terraform sent a value that is not MessagePack")]
+    #[error("Terraform sent a value that is not valid MessagePack")]
     Pack(#[source] rmpv::decode::Error),
-    #[error("Terraform sent a value that is not JSON")]
+    #[error("Terraform sent a value that is not valid JSON")]
     Json(#[source] serde_json::Error),
-    #[error("Terraform sent {0} where this provider's schema has none")]
+    #[error("Terraform sent data that does not match the provider's schema ({0})")]
     Unexpected(&'static str),
     #[error("a value is nested deeper than {MAX_DEPTH} levels")]
     TooDeep,
@@ -88,7 +88,9 @@ impl Value {
             Pack::Map(items) => {
                 let mut map = BTreeMap::new();
                 for (key, value) in items {
-                    let Pack::String(key) = key else { return Err(ValueError::Unexpected("a key")) };
+                    let Pack::String(key) = key else {
+                        return Err(ValueError::Unexpected("a key that is not a string"));
+                    };
                     let key = key.into_str().ok_or(ValueError::Unexpected("a key that is not UTF-8"))?;
                     map.insert(key, Value::from_pack(value)?);
                 }

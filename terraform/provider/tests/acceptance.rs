@@ -168,7 +168,7 @@ fn what_exists_is_imported() -> Result<()> {
     ensure!(terraform.plan()?.is_empty(), "{:?}", terraform.plan()?);
     assert_eq!(fake.world().changes.len(), 2, "an import changes nothing: {:?}", fake.world().changes);
     for (address, id, wanted) in [
-        ("roadstead_cluster.two", "web", "is not ORGANIZATION/CLUSTER"),
+        ("roadstead_cluster.two", "web", "does not have the form ORGANIZATION/CLUSTER"),
         ("roadstead_cluster.two", "acme/none", "no such cluster"),
         ("roadstead_cluster.two", "other/web", "no such organization"),
     ] {
@@ -192,31 +192,34 @@ fn what_is_wrong_is_said_where_it_is() -> Result<()> {
     };
     for (configuration, wanted) in [
         (cluster("name = \"../x\""), "with roadstead_cluster.x, on main.tf line 7"),
-        (cluster("name = \"../x\""), "\"../x\" is no name"),
-        (cluster("name = \"x\"\nreplicas = 2"), "A cluster has 1, 3 or 5 replicas, not 2."),
+        (cluster("name = \"../x\""), "\"../x\" is not a valid name"),
+        (cluster("name = \"x\"\nreplicas = 2"), "The number of replicas must be 1, 3 or 5, not 2."),
         (cluster("name = \"x\"\nlabels = { \"-\" = \"y\" }"), "Invalid labels"),
-        (cluster("name = \"x\"\ntimeouts = { create = \"soon\" }"), "is no length of time"),
+        (cluster("name = \"x\"\ntimeouts = { create = \"soon\" }"), "is not a valid duration"),
         (pool("size = -1"), "-1 is not a whole number of machines from 0 to 1000."),
         (pool("size = 1.5"), "1.5 is not a whole number"),
-        (pool("size = 1\ntaints = [{ key = \"a\", effect = \"Never\" }]"), "\"Never\" is no effect"),
+        (
+            pool("size = 1\ntaints = [{ key = \"a\", effect = \"Never\" }]"),
+            "\"Never\" is not a valid taint effect",
+        ),
         (
             "resource \"roadstead_api_token\" \"x\" {\n  description = \"x\"\n  role = \"provider\"\n}"
                 .to_owned(),
-            "is no role of an organisation",
+            "is not a valid role",
         ),
         (
             "provider \"roadstead\" {\n  server = \"http://x\"\n}\n".to_owned() + WEB,
-            "is no address of a manager",
+            "is not a valid manager address",
         ),
         ("provider \"roadstead\" {\n  token_file = \"none\"\n}\n".to_owned() + WEB, "Cannot read token_file"),
         (
             "provider \"roadstead\" {\n  token = \"rs_wrong\"\n}\n".to_owned() + &pool("size = 1"),
-            "The token is wrong",
+            "The token is invalid",
         ),
         (pool("size = 1\norganization = \"other\""), "no such organization"),
         (
             "data \"roadstead_cluster\" \"x\" {\n  cluster = \"none\"\n}\n".to_owned(),
-            "no such cluster. Either it does not exist, or this token does not see it",
+            "no such cluster. It does not exist, or the token has no access to it",
         ),
     ] {
         terraform.write(&configuration)?;
@@ -227,7 +230,9 @@ fn what_is_wrong_is_said_where_it_is() -> Result<()> {
 
     // The manager says no, or is not there.
     terraform.write(WEB)?;
-    for (status, wanted) in [(403, "role does not allow it"), (500, "The manager's log says more")] {
+    for (status, wanted) in
+        [(403, "role does not allow this action"), (500, "See the manager's log for details")]
+    {
         fake.world().refuse = Some(status);
         let said = terraform.complaint(&["apply", "-auto-approve", "-no-color"])?;
         ensure!(said.contains("not today") && said.contains(wanted), "{status}: {said}");
@@ -307,14 +312,14 @@ resource "roadstead_api_token" "two" {
         let mut apply = terraform.start_apply()?;
         let deadline = Instant::now() + Duration::from_secs(60);
         while fake.world().clusters.is_empty() || fake.world().tokens.len() < 2 {
-            ensure!(Instant::now() < deadline, "nothing was made: {:?}", fake.world().changes);
+            ensure!(Instant::now() < deadline, "nothing was created: {:?}", fake.world().changes);
             std::thread::sleep(Duration::from_millis(10));
         }
         let parent = i32::try_from(apply.id())?;
         let provider = children_of(parent)?
             .into_iter()
             .find(|pid| words_of(*pid)[0].contains("terraform-provider-roadstead"))
-            .context("no provider runs")?;
+            .context("no provider process is running")?;
         if who != "provider" {
             apply.kill()?;
         }
@@ -362,7 +367,7 @@ fn a_provider_alone_says_what_it_is() -> Result<()> {
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_terraform-provider-roadstead")).output()?;
     ensure!(!output.status.success());
     let said = String::from_utf8(output.stderr)?;
-    ensure!(said.contains("Terraform starts it by itself"), "{said}");
+    ensure!(said.contains("cannot be run directly"), "{said}");
     Ok(())
 }
 
@@ -377,7 +382,7 @@ fn nothing_stays_behind_a_killed_terraform() -> Result<()> {
     let mut apply = terraform.start_apply()?;
     let deadline = Instant::now() + Duration::from_secs(60);
     while fake.world().clusters.is_empty() {
-        ensure!(Instant::now() < deadline, "nothing was made");
+        ensure!(Instant::now() < deadline, "nothing was created");
         std::thread::sleep(Duration::from_millis(10));
     }
     let providers: Vec<i32> = children_of(i32::try_from(apply.id())?)?

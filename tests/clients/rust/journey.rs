@@ -50,7 +50,7 @@ pub async fn walk(kubeconfig: Kubeconfig, pod: Option<&str>) -> Result<()> {
 
 async fn step(name: &'static str, work: impl Future<Output = Result<()>>) -> Result<()> {
     let done = tokio::time::timeout(Duration::from_secs(60), work).await;
-    done.map_err(|_| anyhow!("takes for ever"))?.context(name)?;
+    done.map_err(|_| anyhow!("timed out"))?.context(name)?;
     println!("ok: {name}");
     Ok(())
 }
@@ -72,7 +72,7 @@ fn refused<T>(code: u16, answer: Result<T, kube::Error>) -> Result<String> {
     match answer {
         Err(kube::Error::Api(status)) if status.code == code => Ok(status.message.clone()),
         Err(other) => bail!("{other} instead of {code}"),
-        Ok(_) => bail!("accepted instead of refused with {code}"),
+        Ok(_) => bail!("expected status {code}, but the request succeeded"),
     }
 }
 
@@ -110,14 +110,14 @@ async fn watch(client: &Client) -> Result<()> {
         let mut events = watcher::watcher(api.clone(), config.labels("made")).boxed();
         let mut seen = 0;
         loop {
-            match events.try_next().await?.ok_or_else(|| anyhow!("the watch ends"))? {
+            match events.try_next().await?.ok_or_else(|| anyhow!("the watch ended"))? {
                 watcher::Event::Init => {}
                 watcher::Event::InitApply(_) => seen += 1,
                 watcher::Event::InitDone => break,
                 other => bail!("{other:?} before the list has ended"),
             }
         }
-        ensure!(seen == 5, "{name}: {seen} objects to begin with");
+        ensure!(seen == 5, "{name}: {seen} initial objects");
         api.create(&PostParams::default(), &map(name, json!({}))?).await?;
         api.delete(name, &DeleteParams::default()).await?;
         let made = events.try_next().await?;
@@ -151,7 +151,7 @@ async fn patches(client: &Client) -> Result<()> {
     ensure!(why == "Apply failed with 1 conflict: conflict with \"ann\": .data.a", "{why}");
     apply("bob", json!({"a": "2"}), true).await?;
     let left = apply("ann", json!({}), false).await?;
-    ensure!(changed(left) == json!({"a": "2"}), "what she no longer says goes");
+    ensure!(changed(left) == json!({"a": "2"}), "fields that a manager no longer applies must be removed");
     Ok(())
 }
 
@@ -193,7 +193,7 @@ async fn leader_election(client: &Client) -> Result<()> {
     let mut history = watcher::watcher(leases.clone(), watcher::Config::default()).boxed();
     let mut next_after = async |before: Option<&str>| -> Result<Option<String>> {
         loop {
-            let event = history.try_next().await?.ok_or_else(|| anyhow!("the watch ends"))?;
+            let event = history.try_next().await?.ok_or_else(|| anyhow!("the watch ended"))?;
             let (watcher::Event::InitApply(lease) | watcher::Event::Apply(lease)) = event else { continue };
             let holder = holder(&lease);
             if holder.as_deref() != before {
@@ -260,10 +260,10 @@ async fn execute(client: &Client, pod: &str) -> Result<()> {
     let (mut said, mut complained) = (String::new(), String::new());
     let stdout = session.stdout().ok_or_else(|| anyhow!("no output"))?.read_to_string(&mut said).await;
     let status = session.take_status().ok_or_else(|| anyhow!("no status"))?;
-    session.stderr().ok_or_else(|| anyhow!("no errors"))?.read_to_string(&mut complained).await?;
+    session.stderr().ok_or_else(|| anyhow!("no stderr stream"))?.read_to_string(&mut complained).await?;
     stdout?;
     ensure!((said.as_str(), complained.as_str()) == ("out\n", "err\n"), "{said:?} {complained:?}");
-    let status = status.await.ok_or_else(|| anyhow!("nobody says how it ended"))?;
+    let status = status.await.ok_or_else(|| anyhow!("no exit status was received"))?;
     let causes = status.details.and_then(|details| details.causes).unwrap_or_default();
     let code = causes.into_iter().find(|cause| cause.reason.as_deref() == Some("ExitCode"));
     ensure!(code.and_then(|cause| cause.message).as_deref() == Some("3"));

@@ -93,20 +93,20 @@ impl Cells {
 
     /// kill -9.
     pub fn kill(&mut self, cell: usize) -> Result<()> {
-        let mut process = self.processes[cell].take().context("the cell does not run")?;
+        let mut process = self.processes[cell].take().context("the cell is not running")?;
         process.kill()?;
         process.wait()?;
         Ok(())
     }
 
     pub fn signal(&self, cell: usize, signal: Signal) -> Result<()> {
-        let process = self.processes[cell].as_ref().context("the cell does not run")?;
+        let process = self.processes[cell].as_ref().context("the cell is not running")?;
         Ok(kill(Pid::from_raw(i32::try_from(process.id())?), signal)?)
     }
 
     /// Every sync of the cell's log fails from a moment later on. The process that is returned ends with the cell.
     pub fn fail_syncs(&self, cell: usize) -> Result<Child> {
-        let process = self.processes[cell].as_ref().context("the cell does not run")?;
+        let process = self.processes[cell].as_ref().context("the cell is not running")?;
         let writer = fs::read_dir(format!("/proc/{}/task", process.id()))?
             .flatten()
             .find(|thread| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"store-log\n"))
@@ -115,12 +115,12 @@ impl Cells {
             .args(["-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO", "-p"])
             .arg(writer.file_name())
             .spawn()
-            .context("strace does not start; `cargo xtask packages` installs it")
+            .context("failed to start strace; `cargo xtask packages` installs it")
     }
 
     /// Whether the cell has ended by itself, with an error.
     pub fn has_failed(&mut self, cell: usize) -> Result<bool> {
-        let process = self.processes[cell].as_mut().context("the cell does not run")?;
+        let process = self.processes[cell].as_mut().context("the cell is not running")?;
         Ok(process.try_wait()?.is_some_and(|status| !status.success()))
     }
 
@@ -168,7 +168,7 @@ impl Cells {
         let mut terms = Vec::new();
         for cell in ALL {
             let term = |line: &str| {
-                line.split_once(": leading ")?.1.split_once("term=")?.1.trim().parse::<u64>().ok()
+                line.split_once(": became leader ")?.1.split_once("term=")?.1.trim().parse::<u64>().ok()
             };
             terms.extend(self.log(cell).lines().filter_map(term).map(|term| (term, cell)));
         }
@@ -177,15 +177,15 @@ impl Cells {
     }
 
     pub async fn leader(&self) -> Result<usize> {
-        eventually("somebody leads", async || Ok(self.terms().last().context("no term")?.1)).await
+        eventually("there is a leader", async || Ok(self.terms().last().context("no term")?.1)).await
     }
 
     /// Waits for a line with all of `words` in the cell's log, behind its first `after` bytes.
     pub async fn says(&self, cell: usize, after: usize, words: &[&str]) -> Result<()> {
-        eventually(&format!("cell {cell} says {words:?}"), async || {
+        eventually(&format!("cell {cell} logs {words:?}"), async || {
             let log = self.log(cell);
             let line = log[after..].lines().find(|line| words.iter().all(|word| line.contains(word)));
-            println!("cell {cell}: {}", line.context("it has not")?);
+            println!("cell {cell}: {}", line.context("no such line yet")?);
             Ok(())
         })
         .await

@@ -44,7 +44,8 @@ impl Load {
     /// Every cell has acknowledged writes when it returns.
     pub async fn start(cells: &Cells, number: usize) -> Result<Load> {
         let apis = ALL.iter().map(|cell| cells.api(*cell)).collect::<Result<Vec<_>>>()?;
-        let start = revision(&eventually("a list", async || apis[0].get(&selected(number)).await).await?)?;
+        let start =
+            revision(&eventually("a list succeeds", async || apis[0].get(&selected(number)).await).await?)?;
         let (history, acknowledged, stop) = Default::default();
         let round = Arc::new(Round { number, apis, start, history, acknowledged, stop });
         let clients =
@@ -59,9 +60,9 @@ impl Load {
     pub async fn progress(&mut self, cells: &[usize]) -> Result<()> {
         let count = |cell: usize| self.round.acknowledged[cell].load(Ordering::Relaxed);
         let before = ALL.map(count);
-        let waited = eventually("writes go on", async || {
+        let waited = eventually("writes make progress", async || {
             match cells.iter().find(|cell| count(**cell) < before[**cell] + PROGRESS) {
-                Some(cell) => bail!("not through cell {cell}"),
+                Some(cell) => bail!("no progress through cell {cell}"),
                 None => Ok(()),
             }
         });
@@ -81,7 +82,7 @@ impl Load {
         // All writes have preconditions, so after this none that is still on its way can succeed.
         let mut end = 0;
         for key in 0..KEYS {
-            end = eventually("a last write", async || {
+            end = eventually("a final write succeeds", async || {
                 round.ask(0, |_| Request::List).await?;
                 match round.ask(0, |history| put(history, key)).await? {
                     Response::Put { revision } => Ok(revision),
@@ -117,7 +118,7 @@ impl Load {
 pub async fn check_against_replicas(cells: &Cells, round: usize, history: &mut History) -> Result<()> {
     for cell in ALL {
         let api = cells.api(cell)?;
-        let list = eventually("a list", async || api.get(&selected(round)).await).await?;
+        let list = eventually("a list succeeds", async || api.get(&selected(round)).await).await?;
         history.replicas.insert(format!("cell {cell}"), state(&list)?);
     }
     dev_invariants::check(history).map_err(|violations| anyhow!(violations))

@@ -15,7 +15,10 @@ fn a_failed_fsync_ends_the_cell_and_loses_nothing() -> Result<()> {
         let leader = cells.leader().await?;
         let mut strace = cells.fail_syncs(leader)?;
         cells.says(leader, 0, &["the cell's disk failed", ".segment failed at offset"]).await?;
-        eventually("it ends", async || cells.has_failed(leader)?.then_some(()).context("it runs")).await?;
+        eventually("the cell exits", async || {
+            cells.has_failed(leader)?.then_some(()).context("it is still running")
+        })
+        .await?;
         strace.wait()?;
         load.progress(&others(leader)).await?;
         cells.start(leader)?;

@@ -26,7 +26,7 @@ async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T>) 
     loop {
         match attempt().await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
-            outcome => return outcome.with_context(|| format!("waited in vain until {what}")),
+            outcome => return outcome.with_context(|| format!("timed out waiting until {what}")),
         }
     }
 }

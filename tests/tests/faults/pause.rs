@@ -27,15 +27,17 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
         let old = cells.leader().await?;
         let api = cells.api(others(old)[0])?;
         scale(&api, WANTED_PODS).await?;
-        eventually("it makes pods", async || api.get(PODS).await?["items"].get(0).map(drop).context("none"))
-            .await?;
+        eventually("the leader creates pods", async || {
+            api.get(PODS).await?["items"].get(0).map(drop).context("none")
+        })
+        .await?;
         let (logged, resume_at) = (cells.log(old).len(), Instant::now() + PAUSE);
         cells.signal(old, Signal::SIGSTOP)?;
 
         scale(&api, 0).await?;
         load.progress(&others(old)).await?;
         tokio::time::sleep_until(resume_at).await;
-        let before = eventually("its successor has deleted the pods", async || {
+        let before = eventually("the new leader has deleted the pods", async || {
             let set = api.get(&format!("{REPLICA_SETS}/web")).await?;
             ensure!(set["status"]["replicas"] == 0 && set["status"]["observedGeneration"] == 2, "{set}");
             let pods = api.get(PODS).await?;
@@ -55,11 +57,14 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
             events(&api, REPLICA_SETS, before),
             events(&api, LEASES, before)
         )?;
-        ensure!(pods.is_empty() && sets.is_empty(), "changed after it went on: {pods}{sets}");
+        ensure!(
+            pods.is_empty() && sets.is_empty(),
+            "the old leader made changes after it resumed: {pods}{sets}"
+        );
         // On a busy machine it may have won an election since, and then the Leases are its own again.
         let elected = cells.terms()[terms..].iter().any(|(_, cell)| *cell == old);
         let holder = format!(r#""holderIdentity":{}"#, cells.config(old)?["id"]);
-        ensure!(elected || !leases.contains(&holder), "it took a Lease back: {leases}");
+        ensure!(elected || !leases.contains(&holder), "the old leader took a Lease back: {leases}");
         Ok(())
     })
 }

@@ -50,7 +50,7 @@ fn a_replayed_join_is_refused() -> Result<()> {
         }
         cells.start(wiped)?;
         cells.serves(wiped).await?;
-        let answer = eventually("a leader who is not busy answers", async || {
+        let answer = eventually("a leader that is not busy responds", async || {
             let answer = ask(cells, wiped, cells.leader().await?, JOIN).await?;
             ensure!(!answer.contains("refused") || answer.contains("is about membership"), "{answer}");
             Ok(answer)
@@ -65,7 +65,7 @@ fn a_replayed_join_is_refused() -> Result<()> {
 async fn altered_frames(cells: &Cells, from: usize, to: usize) -> Result<()> {
     let logged = cells.log(to).len();
     cells.filter(from, to, "meta length 200-600 @th,800,16 set 0x5555")?;
-    cells.says(to, logged, &["the connection from another cell broke", "cannot decrypt"]).await?;
+    cells.says(to, logged, &["connection from peer cell failed", "cannot decrypt"]).await?;
     cells.mend_links()
 }
 
@@ -83,12 +83,12 @@ async fn foreign_certificates(cells: &mut Cells, cell: usize) -> Result<()> {
     })?;
     let borrowed = cells.config(others(cell)[1])?;
     let rows: [(Value, Value, &str, &str); 2] = [
-        (foreign.cert_pem.into(), foreign.key_pem.into(), "UnknownIssuer", "no connection to another cell"),
+        (foreign.cert_pem.into(), foreign.key_pem.into(), "UnknownIssuer", "failed to connect to peer cell"),
         (
             borrowed["cert_pem"].clone(),
             borrowed["key_pem"].clone(),
             "not valid for name",
-            "the certificate is not that cell's",
+            "the client certificate does not belong to that cell",
         ),
     ];
     for (certificate, key, peer_says, it_says) in rows {
@@ -101,8 +101,8 @@ async fn foreign_certificates(cells: &mut Cells, cell: usize) -> Result<()> {
         cells.says(cell, logged[cell], &[it_says]).await?;
         let api = cells.api(cell)?;
         let (code, body) =
-            eventually("it answers", async || api.call(Method::GET, CONFIG_MAPS, None).await).await?;
-        ensure!(matches!(code, 503 | 504), "it takes part in the cluster: {code} {body}");
+            eventually("the cell responds", async || api.call(Method::GET, CONFIG_MAPS, None).await).await?;
+        ensure!(matches!(code, 503 | 504), "the cell takes part in the cluster: {code} {body}");
     }
     cells.kill(cell)?;
     Ok(fs::write(cells.path(cell, "config.json"), own.to_string())?)
@@ -120,9 +120,12 @@ async fn unknown_format(cells: &mut Cells, cell: usize) -> Result<()> {
     })?;
     cells.start(cell)?;
     cells.says(cell, logged, &[&segment, "format 99"]).await?;
-    eventually("it ends", async || cells.has_failed(cell)?.then_some(()).context("it runs")).await?;
+    eventually("the cell exits", async || {
+        cells.has_failed(cell)?.then_some(()).context("it is still running")
+    })
+    .await?;
     cells.edit_log(cell, |bytes| {
-        assert_eq!(crc32fast::hash(bytes), left, "it wrote to a log that it cannot read");
+        assert_eq!(crc32fast::hash(bytes), left, "the cell wrote to a log that it cannot read");
         bytes[..32].copy_from_slice(&header);
     })?;
     Ok(())
@@ -145,7 +148,7 @@ async fn ask(cells: &Cells, from: usize, to: usize, message: &'static [u8]) -> R
     let frames = [PeerFrame { hello, ..PeerFrame::default() }, PeerFrame { calls, ..PeerFrame::default() }];
     let mut inbound = client.exchange(stream::iter(frames).chain(stream::pending())).await?.into_inner();
     loop {
-        if let Some(answer) = inbound.message().await?.context("no answer")?.answers.pop() {
+        if let Some(answer) = inbound.message().await?.context("no response")?.answers.pop() {
             return Ok(String::from_utf8_lossy(&answer.message).into_owned());
         }
     }

@@ -144,7 +144,7 @@ async fn vouches_for_nothing(api: &ApiClient) -> Result<()> {
     let patch = request(Method::PATCH).header("content-type", "application/merge-patch+json").body("{}");
     let (read, patched) = tokio::try_join!(request(Method::GET).send(), patch.send())?;
     let codes = [read, patched].map(|answer| answer.status().as_u16());
-    ensure!(matches!(codes, [503 | 504, 503 | 504]), "a cell that is cut off answers {codes:?}");
+    ensure!(matches!(codes, [503 | 504, 503 | 504]), "an isolated cell responded with {codes:?}");
     Ok(())
 }
 
@@ -157,7 +157,7 @@ fn flip_bit_in_recent_frame(segment: &mut [u8], cluster: &[u8]) {
 /// On every cell, so that no other can lead in the place of a full one.
 async fn full_disks(cells: &mut Cells) -> Result<()> {
     let (api, object) = (cells.api(0)?, json!({"metadata": {"generateName": "room-"}}));
-    let made = eventually("a write", async || api.create(CONFIG_MAPS, &object).await).await?;
+    let made = eventually("a write succeeds", async || api.create(CONFIG_MAPS, &object).await).await?;
     for cell in ALL {
         // A log notices when it needs its next segment. Without the spare that is at once, and not after 32 MiB.
         cells.kill(cell)?;
@@ -174,8 +174,8 @@ async fn full_disks(cells: &mut Cells) -> Result<()> {
     })
     .await?;
     let path = format!("{CONFIG_MAPS}/{}", made["metadata"]["name"].as_str().context("no name")?);
-    eventually("a read goes through", async || api.get(&path).await).await?;
-    eventually("a delete goes through", async || {
+    eventually("a read succeeds", async || api.get(&path).await).await?;
+    eventually("a delete succeeds", async || {
         let deleted = api.call(Method::DELETE, &path, None).await?;
         ensure!(api.call(Method::GET, &path, None).await?.0 == 404, "{deleted:?}");
         Ok(())

@@ -31,13 +31,13 @@ async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
         let api = ApiClient::new(&Kubeconfig::parse(&issued.kubeconfig)?)?;
         let password = hex::encode(rand::random::<[u8; 24]>());
         let secret = json!({"metadata": {"generateName": "db-"}, "stringData": {"password": password}});
-        eventually("a write", async || api.create(SECRETS, &secret).await).await?;
-        let held = eventually("a read", async || api.get(SECRETS).await).await?["items"].take();
+        eventually("a write succeeds", async || api.create(SECRETS, &secret).await).await?;
+        let held = eventually("a read succeeds", async || api.get(SECRETS).await).await?["items"].take();
         clusters.push((cluster, api, password, held));
     }
     let (gone, _, password, _) = clusters.remove(1);
     let id = gone.id.to_string();
-    eventually("it is archived", async || {
+    eventually("the cluster is backed up", async || {
         ensure!(!files(&fleet.data().join("archive").join(&id))?.is_empty());
         Ok(())
     })
@@ -62,13 +62,13 @@ async fn a_deleted_cluster_leaves_nothing_and_changes_nobody() -> Result<()> {
     fleet.kill()?;
     let mut left = scan(fleet.data(), &traces)?;
     left.extend(files(fleet.data())?.into_iter().filter(|path| path.to_string_lossy().contains(&id)));
-    ensure!(left.is_empty(), "left of the deleted cluster: {left:?}");
+    ensure!(left.is_empty(), "remains of the deleted cluster: {left:?}");
     for (key, path) in keys_of_others {
         ensure!(fs::read(&path)? == key, "{} has changed", path.display());
     }
     fleet.start_again()?;
     for (cluster, api, _, held) in clusters {
-        let now = eventually("a read", async || api.get(SECRETS).await).await?;
+        let now = eventually("a read succeeds", async || api.get(SECRETS).await).await?;
         ensure!(now["items"] == held, "{} has changed: {now}", cluster.name);
     }
     Ok(())

@@ -48,16 +48,19 @@ pub fn the_agent_is_killed(
             let restarts =
                 kubectl.ok(&format!("get pod victim-{round}-{at} -o jsonpath={{..restartCount}}"))?;
             let (steps, counted) = (kubectl.ok(&steps)?, 2 + restarts.matches('1').count());
-            ensure!(steps.lines().count() <= counted, "a container ran again, and nothing says so: {steps}");
+            ensure!(
+                steps.lines().count() <= counted,
+                "a container ran again without a higher restart count: {steps}"
+            );
         }
     }
     kubectl.ok("delete pods -l victim --timeout=60s")?;
     settles(|| {
         let now = held(machine)?;
-        ensure!(now == held_before, "the machine held\n{held_before}and holds\n{now}");
+        ensure!(now == held_before, "the machine's resources changed from\n{held_before}to\n{now}");
         Ok(())
     })?;
-    ensure!(bystander()? == before, "a pod that stood by was touched");
+    ensure!(bystander()? == before, "an unrelated pod was affected");
     Ok(agent)
 }
 
@@ -104,7 +107,7 @@ pub fn nobody_takes_the_whole_tunnel(kubectl: &Kubectl, machine: &Machine) -> Re
     let script = "timeout 2 nc 10.96.0.1 443 -e cat; echo $?";
     let said = kubectl.ok_with(&["exec", "there", "--", "sh", "-c", script], "")?;
     greedy.wait()?;
-    ensure!(said.trim() == "143", "the pod's connection ended by itself: {said}");
+    ensure!(said.trim() == "143", "the pod's connection was closed: {said}");
     Ok(())
 }
 

@@ -46,7 +46,10 @@ pub fn drains_and_cleans(fleet: &Fleet, machine: &Machine, agent: Joined) -> Res
     std::fs::copy(machine.folder("data/node.yaml"), copy.join("node.yaml"))?;
     let ran =
         machine.command(fleet.binary()).args(["node", "leave", "--no-drain", "--data"]).arg(copy).output()?;
-    ensure!(String::from_utf8(ran.stderr)?.contains("no node has joined"), "a copy was taken for the node");
+    ensure!(
+        String::from_utf8(ran.stderr)?.contains("no node has joined"),
+        "a copy of the configuration was treated as the node"
+    );
     leave(fleet, machine, &[], Err("pod default/there has no controller"))?;
     ensure!(cordoned()?.is_empty());
     kubectl.ok_with(&["apply", "-f", "-"], WORKLOADS)?;
@@ -66,7 +69,7 @@ pub fn drains_and_cleans(fleet: &Fleet, machine: &Machine, agent: Joined) -> Res
     agent.ends()?;
     ensure!(kubectl.ok(WEB_ON_SECOND)?.is_empty());
     traces(machine, false)?;
-    ensure!(volume.exists(), "a persistent volume went with the node");
+    ensure!(volume.exists(), "a persistent volume was deleted with the node");
     leave(fleet, machine, &[], Err("no node has joined"))?;
     kubectl.ok("delete daemonset/daemon node/second").map(drop)
 }

@@ -29,7 +29,7 @@ const NOBODY: u32 = 65534;
 
 #[test]
 fn a_second_machine_joins_or_is_told_why_not() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = Fleet::start(Options { nodes: 1, ..Options::default() })?;
     let kubectl = fleet.kubectl();
     kubectl.until("get nodes", " Ready ", SOON)?;
@@ -37,9 +37,9 @@ fn a_second_machine_joins_or_is_told_why_not() -> Result<()> {
     let machine = Machine::beside(command.gateway()?, "second")?;
     refusals(&fleet, &kubectl, &machine, &command).context("refusals")?;
     let joined = joins_with_a_damaged_image(&fleet, &kubectl, &machine, &command).context("join")?;
-    a_folder_is_one_nodes(&fleet, &machine, &command).context("another name in the same folder")?;
+    a_folder_is_one_nodes(&fleet, &machine, &command).context("another name in the same directory")?;
     joined.stop()?;
-    an_unfit_machine_is_told(&fleet, &machine, &command).context("unfit machine")?;
+    an_unfit_machine_is_told(&fleet, &machine, &command).context("missing prerequisites")?;
     stock::kubeadm_finds_what_it_reads(&fleet, &machine).context("kubeadm")?;
     stock::a_companion_carries_the_tunnel(&fleet, &machine, &command).context("companion")?;
     let again = comes_back(&fleet, &kubectl, &machine, &command).context("stop and start")?;
@@ -86,7 +86,7 @@ impl JoinCommand {
     fn gateway(&self) -> Result<Ipv4Addr> {
         let server = self.value("--server")?.trim_start_matches("https://");
         let address = server.rsplit_once(':').map(|(address, _)| address).unwrap_or(server);
-        address.parse().with_context(|| format!("{server} is no address that another machine could reach"))
+        address.parse().with_context(|| format!("{server} is not an address that another machine can reach"))
     }
 
     /// Ready to be run on `machine`, as the person there would.
@@ -125,9 +125,9 @@ fn refusals(fleet: &Fleet, kubectl: &Kubectl, machine: &Machine, right: &JoinCom
     for (what, command, before, said) in [
         ("no token", right.with("--token", "secret")?, &[][..], "\"secret…\" is not a token"),
         ("unknown token", unknown.clone(), &[], "token zzzzzz is not known to the cluster"),
-        ("unknown token, CA at hand", with_ca(&unknown)?, &[], "token zzzzzz is not known to the cluster"),
+        ("unknown token, with CA file", with_ca(&unknown)?, &[], "token zzzzzz is not known to the cluster"),
         ("expired token", expired.clone(), &[], "roadstead cluster join-command"),
-        ("expired token, CA at hand", with_ca(&expired)?, &[], "is not known to the cluster: it expired"),
+        ("expired token, with CA file", with_ca(&expired)?, &[], "is not known to the cluster: it expired"),
         (
             "wrong secret",
             right.with(
@@ -154,7 +154,7 @@ fn refusals(fleet: &Fleet, kubectl: &Kubectl, machine: &Machine, right: &JoinCom
         ),
         ("taken name", of_node_1, &[], "two machines with one name; choose another with --name"),
         (
-            "nobody there",
+            "unreachable server",
             right.with("--server", &format!("https://{gateway}:1"))?,
             &[],
             ":1 is not reachable",
@@ -179,9 +179,9 @@ fn refusals(fleet: &Fleet, kubectl: &Kubectl, machine: &Machine, right: &JoinCom
         let (success, stderr) = run_to_end(command.on(machine, binary, &data, before))?;
         let told = format!("{what}: {stderr}");
         ensure!(!success, "{told}");
-        ensure!(stderr.lines().count() == 1, "more than a line: {told}");
+        ensure!(stderr.lines().count() == 1, "more than one line: {told}");
         ensure!(stderr.starts_with("roadstead: ") && stderr.contains(said), "not {said:?}: {told}");
-        ensure!(!data.exists(), "a folder was left behind: {told}");
+        ensure!(!data.exists(), "a directory was left behind: {told}");
     }
     ensure!(requests()? == before, "certificate requests were left behind:\n{}", kubectl.ok("get csr")?);
     let nodes = kubectl.ok("get nodes -o name")?;
@@ -278,7 +278,7 @@ fn an_unfit_machine_is_told(fleet: &Fleet, machine: &Machine, command: &JoinComm
     };
     let broken = data.join("cni/net.d/00-half.conflist");
     std::fs::write(&broken, "{")?;
-    fails(&[], "00-half.conflist is broken")?;
+    fails(&[], "00-half.conflist is invalid")?;
     std::fs::remove_file(broken)?;
     // An nft that refuses, as it does on such a kernel.
     std::fs::create_dir(&bin)?;
@@ -330,7 +330,7 @@ impl Joined {
             other => {
                 let _ = child.kill();
                 let _ = child.wait();
-                Err(anyhow!("the node does not come up ({other:?}):\n{log}"))
+                Err(anyhow!("the node did not become ready ({other:?}):\n{log}"))
             }
         }
     }
@@ -351,13 +351,13 @@ impl Joined {
         let deadline = Instant::now() + Duration::from_secs(20);
         while Instant::now() < deadline {
             if let Some(status) = self.child.try_wait()? {
-                ensure!(status.success(), "the node ended with {status}");
+                ensure!(status.success(), "the node exited with {status}");
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(50));
         }
         let _ = self.child.kill();
-        Err(anyhow!("the node does not stop"))
+        Err(anyhow!("the node did not stop"))
     }
 }
 
@@ -371,7 +371,7 @@ fn run_to_end(mut command: Command) -> Result<(bool, String)> {
 /// Without root there are no nodes, and everything else is there.
 #[test]
 fn a_fleet_without_root_says_so_and_serves() -> Result<()> {
-    ensure!(is_root(), "this test becomes somebody else: run it as root");
+    ensure!(is_root(), "this test switches to another user: run it as root");
     let fleet = Fleet::start(Options { nodes: 1, user: Some(NOBODY), ..Options::default() })?;
     let said = fleet.said.join("\n");
     ensure!(said.contains("not root: no worker nodes"), "{said}");

@@ -44,7 +44,7 @@ pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &J
         "users": [{"name": "a", "user": {"client-certificate": identity, "client-key": identity}}],
     });
     std::fs::write(machine.folder("kubelet.conf"), kubeconfig.to_string())?;
-    ensure!(kubectl.ok(pod).is_err(), "there is a way to the pod without a tunnel");
+    ensure!(kubectl.ok(pod).is_err(), "the pod is reachable without a tunnel");
     let start = || {
         let mut command = machine.command(fleet.binary());
         command.args(["node", "companion", "--cni-bin-dir", "/usr/lib/cni"]);
@@ -59,7 +59,7 @@ pub fn a_companion_carries_the_tunnel(fleet: &Fleet, machine: &Machine, join: &J
     kubectl.until(pod, "there", SOON)?;
     let began = std::time::Instant::now();
     while !machine.folder("net.d/10-roadstead.conflist").exists() {
-        ensure!(began.elapsed() < SOON, "the runtime is told of no pod network");
+        ensure!(began.elapsed() < SOON, "the companion wrote no CNI configuration");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     companion.stop()?;
@@ -82,6 +82,6 @@ fn it_leaves(fleet: &Fleet, machine: &Machine, companion: Joined) -> Result<()> 
     let seen = machine.command("sh").args(["-ec", look]).arg(machine.folder("net.d")).output()?.stdout;
     let seen = String::from_utf8(seen)?;
     ensure!(seen.contains("veth") && !seen.contains("roadstead") && !seen.contains("10.244."), "{seen}");
-    ensure!(machine.folder("kubelet.conf").exists(), "the kubelet's kubeconfig went too");
+    ensure!(machine.folder("kubelet.conf").exists(), "the kubelet's kubeconfig was deleted too");
     Ok(())
 }

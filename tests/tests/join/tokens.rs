@@ -17,8 +17,9 @@ fn a_token_is_tried_first_scoped_and_revocable() -> Result<()> {
     kill(gateway, Signal::SIGSTOP)?;
     let refused = JoinCommand::print(&fleet);
     kill(gateway, Signal::SIGCONT)?;
-    let said = format!("{:#}", refused.err().context("a token that leads nowhere was handed out")?);
-    ensure!(said.contains("the gateway does not lead to the cluster"), "{said}");
+    let said =
+        format!("{:#}", refused.err().context("a token was returned although the gateway is unreachable")?);
+    ensure!(said.contains("the cluster is not reachable through the gateway"), "{said}");
     ensure!(secrets()? == before, "the token that failed was not revoked");
 
     let command = JoinCommand::print(&fleet)?;

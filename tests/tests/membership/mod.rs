@@ -53,14 +53,15 @@ async fn come_and_go(fleet: &Fleet) -> Result<()> {
             ensure!(acknowledged.keys().all(|name| found.contains(name)), "{command}: lost on cell {cell}");
         }
     }
-    let refused =
-        run(fleet, "cluster resize blue --org acme --replicas 5").err().context("one cell drains")?;
-    ensure!(refused.to_string().contains("and 3 can"), "{refused}");
+    let refused = run(fleet, "cluster resize blue --org acme --replicas 5")
+        .err()
+        .context("the resize must fail while a cell is draining")?;
+    ensure!(refused.to_string().contains("but only 3 can"), "{refused}");
     work.stop.store(true, Ordering::SeqCst);
     writer.await??;
     ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("the-last-one")).await?;
     let seen = tokio::time::timeout(PATIENCE, watcher).await???;
-    ensure!(seen.is_sorted_by(|a, b| a.1 < b.1), "events out of order or twice");
+    ensure!(seen.is_sorted_by(|a, b| a.1 < b.1), "events are out of order or duplicated");
     let acknowledged = work.acknowledged.lock().await;
     ensure!(!acknowledged.is_empty() && work.resumed.load(Ordering::SeqCst) > 0);
     ensure!(acknowledged.keys().all(|name| seen.iter().any(|(one, _)| one == name)), "events were missed");
@@ -143,18 +144,19 @@ async fn losses(fleet: &mut Fleet) -> Result<()> {
         config_path(fleet, cells[2]),
         cluster.id
     );
-    ensure!(run(fleet, &recover).is_err(), "its cell runs");
+    ensure!(run(fleet, &recover).is_err(), "recovery must fail while the cell is running");
     fleet.kill()?;
     drop(paused);
-    eventually("recovered", async || Ok(run(fleet, &recover)?.contains("in epoch 1"))).await?;
+    eventually("recovered", async || Ok(run(fleet, &recover)?.contains("the cluster is recovered"))).await?;
     // The old members come back too, and would be a majority.
     fleet.start_again()?;
     let client = fleet.client()?;
     // The gateway's file still names them: a write that they acknowledged would be lost.
     let written =
         async || ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("after")).await.map(|_| true);
-    eventually("a write", written).await?;
-    eventually("three again", async || Ok(settled(&client, &cluster).await?.len() == 3)).await?;
+    eventually("a write succeeds", written).await?;
+    eventually("there are three replicas again", async || Ok(settled(&client, &cluster).await?.len() == 3))
+        .await?;
     for cell in settled(&client, &cluster).await? {
         serves(fleet, cell).await?;
         ensure!(names(&directly(fleet, cell, &config)?).await?.contains("after"));
@@ -181,13 +183,13 @@ async fn leaders_leave_a_draining_cell_and_come_back_to_it() -> Result<()> {
         Ok(leaders.iter().sum::<u32>() == 6 && wanted(&leaders))
     };
     let spread = |leaders: &[u32]| !leaders.contains(&0);
-    eventually("spread", async || led(spread).await).await?;
+    eventually("leaders are spread", async || led(spread).await).await?;
     let said = run(&fleet, "cell drain cell-1 --leaders --timeout 90s")?;
     ensure!(said.contains("6 replicas and 0 leaders"), "{said}");
-    eventually("all led elsewhere", async || led(|leaders| leaders[0] == 0).await).await?;
+    eventually("cell-1 has no leaders", async || led(|leaders| leaders[0] == 0).await).await?;
     ensure!(run(&fleet, "cell list")?.contains("draining"));
     run(&fleet, "cell resume cell-1")?;
-    eventually("spread again", async || led(spread).await).await
+    eventually("leaders are spread again", async || led(spread).await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -198,14 +200,17 @@ async fn a_cluster_whose_only_cell_is_lost_is_deleted_and_its_receipt_says_what_
     let archive = fleet.data().join(format!("archive/{}", cluster.id));
     let cell = settled(&client, &cluster).await?[0];
     let paused = Paused::cell(&fleet, cell)?;
-    eventually("missed", async || Ok(client.cells().await?.iter().any(|cell| !cell.reachable))).await?;
+    eventually("the cell is unreachable", async || {
+        Ok(client.cells().await?.iter().any(|cell| !cell.reachable))
+    })
+    .await?;
     run(&fleet, "cluster delete blue --org acme --wait=false")?;
-    ensure!(archive.exists(), "a cell that is only away is waited for");
+    ensure!(archive.exists(), "deletion must wait for a cell that is only unreachable");
     run(&fleet, &format!("cell replace cell-{cell} --timeout 90s"))?;
     let receipts = || run(&fleet, "cluster receipts --org acme -o json");
-    fleet.explain(eventually("a receipt", async || Ok(receipts()?.contains("blue"))).await)?;
+    fleet.explain(eventually("there is a receipt", async || Ok(receipts()?.contains("blue"))).await)?;
     let said = receipts()?;
-    ensure!(said.contains("on the lost cell") && said.contains("left at the cloud provider"), "{said}");
+    ensure!(said.contains("on the lost cell") && said.contains("remain at the cloud provider"), "{said}");
     ensure!(!said.contains("\"replica\"") && !archive.exists(), "{said}");
     drop(paused);
     eventually("nothing is left", async || Ok(!holds(&fleet, cell, &cluster)? && !archive.exists())).await
@@ -238,7 +243,7 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result
     loop {
         match holds().await {
             Ok(true) => return Ok(()),
-            other => ensure!(Instant::now() < deadline, "never: {what}: {other:?}"),
+            other => ensure!(Instant::now() < deadline, "timed out waiting until {what}: {other:?}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -23,7 +23,9 @@ pub fn policies_hold_while_they_are_defined(fleet: &Fleet, kubectl: &Kubectl) ->
         reaches(kubectl, "web 80", action == "Allow")?;
     }
     kubectl.ok("delete crds --all")?;
-    until(SOON, "slices stay", || Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy")))?;
+    until(SOON, "the EndpointSlices still exist", || {
+        Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy"))
+    })?;
     no_trace(fleet, &["roadstead-policies"])
 }
 

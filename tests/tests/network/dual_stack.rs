@@ -11,7 +11,7 @@ const WEB: [&str; 2] = ["10.96.0.80", "fd52:10:96::80"];
 
 #[test]
 fn both_families_work_between_two_nodes() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let words = vec!["--dual-stack".to_owned()];
     let fleet = Fleet::start(Options { nodes: 2, words, ..Options::default() })?;
     fleet.explain(session(&fleet, &fleet.kubectl()))
@@ -97,7 +97,7 @@ fn the_second_family_goes_and_is_restored(fleet: &Fleet, kubectl: &Kubectl) -> R
     let before = kubectl.ok("create configmap mark -o jsonpath={.metadata.resourceVersion}")?;
     kubectl.ok(r#"patch service web -p {"spec":{"ipFamilyPolicy":"SingleStack"}}"#)?;
     let slices = "get endpointslices -l kubernetes.io/service-name=web -o jsonpath={.items[*].addressType}";
-    until(SOON, "the IPv6 slice stays", || Ok(kubectl.ok(slices)? == "IPv4"))?;
+    until(SOON, "the IPv6 slice still exists", || Ok(kubectl.ok(slices)? == "IPv4"))?;
     reaches(kubectl, &format!("{} 80", WEB[1]), false)?;
     fleet.roadstead(&["cluster", "restore", "demo", "--to", &before])?;
     kubectl.ok(&format!("get ipaddress {}", WEB[1]))?;

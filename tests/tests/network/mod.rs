@@ -14,7 +14,7 @@ use super::{SOON, until};
 
 #[test]
 fn services_names_and_policies_hold_between_two_nodes() -> Result<()> {
-    ensure!(is_root(), "this test makes network namespaces and starts containers: run it as root");
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = Fleet::start(Options { nodes: 2, ..Options::default() })?;
     fleet.explain(session(&fleet, &fleet.kubectl()))
 }
@@ -63,7 +63,7 @@ fn dns_follows_its_config_map(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok_with(&create, "")?;
     kubectl.until(lookup, "192.0.2.7", SOON)?;
     kubectl.ok("-n kube-system delete configmap kube-dns")?;
-    until(SOON, "the name stays", || Ok(kubectl.run(lookup)?.stdout.contains("NXDOMAIN")))
+    until(SOON, "the name still resolves", || Ok(kubectl.run(lookup)?.stdout.contains("NXDOMAIN")))
 }
 
 fn policies_hold(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
@@ -101,7 +101,7 @@ fn policies_hold(fleet: &Fleet, kubectl: &Kubectl) -> Result<()> {
     ensure!(said == "dns\nend\n", "{said}");
 
     kubectl.ok("delete networkpolicies --all")?;
-    until(SOON, "slices stay", || {
+    until(SOON, "the EndpointSlices still exist", || {
         Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy-peers"))
     })?;
     no_trace(fleet, &["roadstead-policies"])
@@ -163,7 +163,7 @@ fn address(kubectl: &Kubectl, node: &str) -> Result<String> {
 
 /// Waits until the pod `client` can connect to `HOST PORT`, or until its attempts time out.
 fn reaches(kubectl: &Kubectl, target: &str, wanted: bool) -> Result<()> {
-    until(SOON, &format!("reaching {target} is not {wanted}"), || {
+    until(SOON, &format!("reachability of {target} is not {wanted}"), || {
         let ran = kubectl.run(&format!("exec client -- nc -w 2 {target} -e true"))?;
         Ok(if wanted { ran.success } else { ran.stderr.contains("nc: timed out") })
     })
@@ -183,7 +183,7 @@ fn kernels(fleet: &Fleet) -> Result<String> {
 }
 
 fn no_trace(fleet: &Fleet, traces: &[&str]) -> Result<()> {
-    until(SOON, &format!("{traces:?} did not go"), || {
+    until(SOON, &format!("{traces:?} still exist"), || {
         let all = kernels(fleet)?;
         Ok(all.contains("roadstead-services") && !traces.iter().any(|trace| all.contains(trace)))
     })

@@ -41,12 +41,12 @@ fn keys_move_into_a_kms_are_rotated_under_load_and_outlast_an_outage() -> Result
         set_keys(&["second"]);
         drop(plugin);
         fails(run(&fleet, "store rotate-key demo"), "the KMS plug-in at")?;
-        fails(run(&fleet, "store rewrap"), "keep the old provider key")?;
+        fails(run(&fleet, "store rewrap"), "keep the old key-encryption key")?;
         create(&fleet, "during-the-outage").map(drop)
     })?;
     fleet.stop()?;
     fleet.start_again()?;
-    waits_for_a_key(&fleet, &["the provider key for cluster", "kms.sock", "second"])?;
+    waits_for_a_key(&fleet, &["the key-encryption key for cluster", "kms.sock", "second"])?;
     let _plugin = Plugin::start(&socket, &kms)?;
     comes_back_with(&fleet, written)?;
     run(&fleet, "cluster create later").map(drop)
@@ -66,7 +66,7 @@ fn a_key_file_is_rotated_under_load_and_a_missing_key_is_named() -> Result<()> {
     fleet.stop()?;
     fs::write(&provider_key, old)?;
     fleet.start_again()?;
-    waits_for_a_key(&fleet, &["the provider key for cluster", "provider.key"])?;
+    waits_for_a_key(&fleet, &["the key-encryption key for cluster", "provider.key"])?;
     fs::write(&provider_key, new)?;
     comes_back_with(&fleet, written)?;
 
@@ -118,7 +118,7 @@ fn all_replicas_get_new_data_keys_under_load() -> Result<()> {
     let written = under_load(&fleet, || run(&fleet, "store rotate-key demo").map(drop))?;
     for (cell, before) in (1..).zip(before) {
         let after = key(cell)?;
-        ensure!(after != before && after.len() == before.len(), "cell {cell} has its old key still");
+        ensure!(after != before && after.len() == before.len(), "cell {cell} still has its old key");
     }
     comes_back_with(&fleet, written)
 }
@@ -141,7 +141,7 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
     for method in [Method::GET, Method::DELETE] {
         ensure!(RUNTIME.block_on(api.call(method, &format!("{MAPS}/before"), None))?.0 == 200);
     }
-    fails(run(&fleet, "store quota demo --keys 0"), "from 1 to")?;
+    fails(run(&fleet, "store quota demo --keys 0"), "between 1 and")?;
     says(run(&fleet, "store quota demo --keys 10000 --mib 1")?, "none")?;
     create(&fleet, "after")?;
     let large = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_000_000)}});
@@ -215,7 +215,7 @@ fn a_stopped_cell_is_inspected_and_left_as_it_was() -> Result<()> {
     fails(of_demo("--revision 999999"), "is ahead of")?;
     fails(of_demo("--key /registry/_keys/ca.key"), "private keys are not shown")?;
     fs::remove_file(&key)?;
-    fails(of_demo(""), "the provider key for cluster")?;
+    fails(of_demo(""), "the key-encryption key for cluster")?;
     fails(inspect(&fleet, ""), "1 of 1 replicas cannot be read")?;
     ensure!(changed_at(&folder.join("store"))? == before && !key.exists(), "something was written");
     Ok(())
@@ -299,7 +299,7 @@ fn says(text: String, words: &str) -> Result<()> {
 
 fn fails(outcome: Result<impl Debug>, words: &str) -> Result<()> {
     match outcome {
-        Ok(answer) => bail!("{words:?} was expected, not {answer:?}"),
+        Ok(answer) => bail!("expected an error with {words:?}, got {answer:?}"),
         Err(error) => says(format!("{error:#}"), words),
     }
 }

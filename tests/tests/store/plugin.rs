@@ -67,7 +67,7 @@ impl Kms {
                 Ok(Plain { plaintext: plaintext.clone() })
             }
             Some(_) => Err(Status::not_found("that key is destroyed")),
-            None => Err(Status::invalid_argument("not what was answered")),
+            None => Err(Status::invalid_argument("unknown ciphertext")),
         }
     }
 }

@@ -22,7 +22,7 @@ fn field(decl: Decl) -> Field {
 fn check(rows: &[(&str, &str)]) {
     for (source, message) in rows {
         match compile(&env(), source) {
-            Ok(_) => panic!("{source} is fine"),
+            Ok(_) => panic!("expected {source} to fail to compile"),
             Err(issues) => assert_eq!(explain(&issues), *message, "{source}"),
         }
     }
@@ -33,7 +33,7 @@ fn check(rows: &[(&str, &str)]) {
 fn check_first(rows: &[(&str, &str)]) {
     for (source, message) in rows {
         match compile(&env(), source) {
-            Ok(_) => panic!("{source} is fine"),
+            Ok(_) => panic!("expected {source} to fail to compile"),
             Err(issues) => {
                 let text = explain(&issues);
                 let first = text.lines().next().unwrap_or_default();

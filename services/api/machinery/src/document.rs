@@ -83,7 +83,7 @@ impl Document {
             if !slot.is_object() {
                 *slot = Value::Object(Map::new());
             }
-            at = slot.as_object_mut().expect("made an object above");
+            at = slot.as_object_mut().expect("the slot was set to an object above");
         }
         at
     }
@@ -223,9 +223,9 @@ fn write_member(out: &mut Vec<u8>, first: &mut bool, key: &str, value: &Value) {
         out.push(b',');
     }
     // Writing JSON values to memory cannot fail: their keys are strings and a Vec takes every byte.
-    serde_json::to_writer(&mut *out, key).expect("a string is JSON");
+    serde_json::to_writer(&mut *out, key).expect("serializing a string cannot fail");
     out.push(b':');
-    serde_json::to_writer(out, value).expect("a value is JSON");
+    serde_json::to_writer(out, value).expect("serializing a JSON value cannot fail");
 }
 
 fn string_map(value: Option<&Value>) -> BTreeMap<String, String> {

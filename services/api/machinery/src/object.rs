@@ -24,9 +24,9 @@ pub(crate) const BODY_START: &[u8] = b"{\"metadata\":{";
 pub enum ObjectError {
     #[error("stored body does not begin with its metadata")]
     NoMetadata,
-    #[error("stored body is not the JSON of an object")]
+    #[error("stored body is not a valid JSON object")]
     Json(#[source] serde_json::Error),
-    #[error("stamp is not one of ours: {0:?}")]
+    #[error("invalid object stamp: {0:?}")]
     Stamp(Bytes),
 }
 
@@ -183,11 +183,11 @@ impl Object {
         out.extend_from_slice(&BODY_START[1..]);
         // Once for each object of each list: nothing here takes memory of its own.
         out.extend_from_slice(b"\"creationTimestamp\":\"");
-        write!(out, "{}\",", self.header.created).expect("a vector takes everything");
+        write!(out, "{}\",", self.header.created).expect("writing to a Vec cannot fail");
         // What is not stored, as a dry run would have made it, has none.
         if self.header.revision != 0 {
             write!(out, "\"resourceVersion\":\"{}\",", self.header.revision)
-                .expect("a vector takes everything");
+                .expect("writing to a Vec cannot fail");
         }
         out.extend_from_slice(b"\"uid\":\"");
         out.extend_from_slice(

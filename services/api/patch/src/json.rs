@@ -63,7 +63,7 @@ impl Work {
     fn sink(&mut self, value: &Value) -> Result<(), PatchError> {
         self.sunk += value.to_string().len();
         if self.sunk > MAX_SUNK_BYTES {
-            Err(PatchError::TooLarge("the patch moves too much".to_owned()))
+            Err(PatchError::TooLarge("the patch moves too much data".to_owned()))
         } else {
             Ok(())
         }
@@ -71,7 +71,7 @@ impl Work {
     fn push(&mut self, items: usize) -> Result<(), PatchError> {
         self.pushed += items;
         if self.pushed > MAX_PUSHED {
-            Err(PatchError::TooLarge("the patch changes too long lists too often".to_owned()))
+            Err(PatchError::TooLarge("the patch makes too many changes to long lists".to_owned()))
         } else {
             Ok(())
         }

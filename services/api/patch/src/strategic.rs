@@ -44,8 +44,9 @@ impl Work {
     fn name(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
         let name = identity(item, key)?.to_string();
         let left = self.left_bytes.checked_sub(name.len() + ITEM_BYTES);
-        self.left_bytes = left
-            .ok_or_else(|| PatchError::TooLarge("the patch changes too long lists too often".to_owned()))?;
+        self.left_bytes = left.ok_or_else(|| {
+            PatchError::TooLarge("the patch makes too many changes to long lists".to_owned())
+        })?;
         Ok(name)
     }
 }
@@ -450,7 +451,7 @@ mod tests {
         match (got, wanted) {
             (Ok(got), Ok(wanted)) => assert_eq!(got, wanted, "{patch}"),
             (Err(got), Err(wanted)) => assert!(got.to_string().contains(wanted), "{patch}: {got}"),
-            (got, wanted) => panic!("{patch}: {got:?}, wanted {wanted:?}"),
+            (got, wanted) => panic!("{patch}: got {got:?}, expected {wanted:?}"),
         }
     }
 

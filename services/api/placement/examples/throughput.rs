@@ -39,7 +39,8 @@ fn main() {
     run("preemption", 2_000, |number| {
         let asks = pod(&format!("high{number}"), "3", 10, &json!({}));
         let mut why = place(&asks, &mut full, &profile, number as u64).expect_err("the nodes are full");
-        let found = preempt(&asks, &mut full, &profile, &mut why, number as u64).expect("somebody can go");
+        let found = preempt(&asks, &mut full, &profile, &mut why, number as u64)
+            .expect("preemption should find victims");
         found.victims.iter().for_each(|victim| full.take(victim));
         decide(&mut full, PodInfo { nominated: found.node, ..asks }, number);
     });

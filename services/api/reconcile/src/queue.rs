@@ -181,6 +181,6 @@ mod tests {
         queue.done(&"a");
         queue.forget(&"a");
         assert_eq!(queue.retry(&"a", ms(100)), ms(5));
-        assert_eq!(queue.next_at(), Some(ms(15)), "the earlier moment stays");
+        assert_eq!(queue.next_at(), Some(ms(15)), "the earlier due time is kept");
     }
 }

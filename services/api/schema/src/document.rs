@@ -18,7 +18,7 @@ use crate::schema::{Dialect, is_shown, schema, special};
 
 /// Raised when documents made from the same table come out differently, since clients keep what they read
 /// under its hash.
-const EDITION: u32 = 2;
+const EDITION: u32 = 3;
 
 /// One document as it is kept.
 #[derive(Debug, Clone)]
@@ -510,7 +510,7 @@ fn member(text: &mut Vec<u8>, key: &str, value: &Value) {
 
 fn write(text: &mut Vec<u8>, value: &Value) {
     // Values have string keys and a Vec takes every byte.
-    serde_json::to_writer(text, value).expect("a value is JSON");
+    serde_json::to_writer(text, value).expect("a JSON value always serializes");
 }
 
 #[cfg(test)]
@@ -530,7 +530,7 @@ mod tests {
             Value::Object(map) => {
                 if let Some(Value::String(reference)) = map.get("$ref") {
                     let pointer = reference.trim_start_matches('#');
-                    assert!(root.pointer(pointer).is_some(), "nothing at {reference}");
+                    assert!(root.pointer(pointer).is_some(), "unresolved reference {reference}");
                 }
                 map.values().for_each(|value| check_references(value, root));
             }
@@ -575,7 +575,7 @@ mod tests {
         // As many as upstream has.
         assert_eq!(paths.len(), 47);
         for (path, place) in paths {
-            let document = v3(path).expect("what the index names");
+            let document = v3(path).expect("the index lists only existing documents");
             let url = place["serverRelativeURL"].as_str().expect("a URL");
             assert_eq!(url, format!("/openapi/v3/{path}?hash={}", document.hash));
             let parsed = parsed(&document);

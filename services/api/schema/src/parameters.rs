@@ -5,88 +5,117 @@ pub(crate) fn describe(name: &str) -> Option<(&'static str, &'static str, &'stat
     Some(match name {
         "name" => ("string", "path", "Name of the object."),
         "namespace" => ("string", "path", "Namespace of the object."),
-        "path-segment" => ("string", "path", "Path behind the proxy."),
+        "path-segment" => ("string", "path", "Path to request on the proxy target."),
         "allowWatchBookmarks" => (
             "boolean",
             "query",
-            "Whether a watch may carry BOOKMARK events, which only say how far it has come.",
+            "If true, the watch may include BOOKMARK events, which report only the current resource version.",
         ),
-        "command" => {
-            ("string", "query", "The command to run and its arguments, one parameter each; no shell.")
+        "command" => (
+            "string",
+            "query",
+            "The command to run and its arguments, one per parameter. It is not run in a shell.",
+        ),
+        "container" => {
+            ("string", "query", "Name of the container. Optional if the pod has only one container.")
         }
-        "container" => ("string", "query", "Which container; may be left out where a pod has only one."),
         "continue" => (
             "string",
             "query",
-            "Token of the previous page of a list; the other parameters must be the same as there. A token that has expired is answered with 410 and one to go on from.",
+            "Continue token from the previous page of a list. All other parameters must be the same as \
+             in that request. If the token has expired, the server responds with 410 and a new token to \
+             continue from.",
         ),
-        "dryRun" => ("string", "query", "`All` goes through every stage but stores nothing."),
+        "dryRun" => {
+            ("string", "query", "If `All`, the request passes through every stage but nothing is stored.")
+        }
         "fieldManager" => (
             "string",
             "query",
-            "Who makes this change, at most 128 printable characters. Apply patches must say it.",
+            "Name of the actor that makes this change, at most 128 printable characters. Required for \
+             apply patches.",
         ),
-        "fieldSelector" => {
-            ("string", "query", "Only objects whose fields match, for the fields a kind can select by.")
-        }
+        "fieldSelector" => (
+            "string",
+            "query",
+            "Returns only objects whose fields match this selector. The supported fields depend on the kind.",
+        ),
         "fieldValidation" => (
             "string",
             "query",
-            "What to do about unknown and duplicate fields: Ignore drops them, Warn says so in a header (the default), Strict refuses the request.",
+            "How to handle unknown and duplicate fields. Ignore drops them, Warn (the default) also \
+             returns a warning header, and Strict rejects the request.",
         ),
-        "follow" => ("boolean", "query", "Go on with what is logged from now on."),
-        "force" => ("boolean", "query", "Take over fields that other managers own. For apply patches only."),
+        "follow" => ("boolean", "query", "If true, keeps streaming new log output."),
+        "force" => (
+            "boolean",
+            "query",
+            "If true, takes ownership of conflicting fields from other managers. Only for apply patches.",
+        ),
         "gracePeriodSeconds" => (
             "integer",
             "query",
-            "How long the object may take to end; 0 is at once. A default per kind applies without it.",
+            "Seconds that the object has to terminate before it is deleted. 0 deletes it immediately. \
+             The default depends on the kind.",
         ),
         "ignoreStoreReadErrorWithClusterBreakingPotential" => (
             "boolean",
             "query",
-            "Delete an object that cannot be read from the store any more. Its finalizers are not waited for.",
+            "If true, deletes an object that can no longer be read from storage, without waiting for its \
+             finalizers.",
         ),
-        "insecureSkipTLSVerifyBackend" => {
-            ("boolean", "query", "Do not check the certificate of the kubelet the log comes from.")
-        }
-        "labelSelector" => ("string", "query", "Only objects whose labels match."),
+        "insecureSkipTLSVerifyBackend" => (
+            "boolean",
+            "query",
+            "If true, does not verify the serving certificate of the kubelet that provides the log.",
+        ),
+        "labelSelector" => ("string", "query", "Returns only objects whose labels match this selector."),
         "limit" => (
             "integer",
             "query",
-            "At most so many objects; `continue` in the answer leads to the next ones, from the same snapshot.",
+            "Maximum number of objects to return. Use the `continue` token in the response to get the \
+             next page from the same snapshot.",
         ),
-        "limitBytes" => ("integer", "query", "End the log after so many bytes."),
-        "orphanDependents" => ("boolean", "query", "Deprecated, use propagationPolicy."),
-        "path" => ("string", "query", "The URL path behind the proxy."),
+        "limitBytes" => ("integer", "query", "Maximum number of bytes of log output to return."),
+        "orphanDependents" => ("boolean", "query", "Deprecated. Use propagationPolicy instead."),
+        "path" => ("string", "query", "URL path to request on the proxy target."),
         "ports" => ("integer", "query", "Ports to forward."),
-        "pretty" => ("string", "query", "`true` for JSON with line breaks."),
-        "previous" => ("boolean", "query", "The log of the container's previous run."),
-        "propagationPolicy" => {
-            ("string", "query", "What becomes of dependents: Orphan, Background or Foreground.")
+        "pretty" => ("string", "query", "If `true`, the JSON output is pretty-printed."),
+        "previous" => {
+            ("boolean", "query", "If true, returns the log of the previous instance of the container.")
         }
+        "propagationPolicy" => (
+            "string",
+            "query",
+            "How dependent objects are garbage collected: Orphan, Background or Foreground.",
+        ),
         "resourceVersion" => (
             "string",
             "query",
-            "How new the answer must be: unset for the newest, 0 for any, else at least or exactly this version.",
+            "Constrains the resource version of the response. Unset means the most recent and 0 means \
+             any. Another value means at least, or exactly, that version.",
         ),
         "resourceVersionMatch" => {
-            ("string", "query", "How a list takes resourceVersion: Exact or NotOlderThan.")
+            ("string", "query", "How resourceVersion is applied to a list: Exact or NotOlderThan.")
         }
         "sendInitialEvents" => (
             "boolean",
             "query",
-            "Begin a watch with events for what there is, followed by a bookmark that says so.",
+            "If true, the watch starts with an event for each existing object, followed by a bookmark \
+             that marks the end of the initial events.",
         ),
-        "sinceSeconds" => ("integer", "query", "Only what was logged in the last so many seconds."),
-        "stderr" => ("boolean", "query", "Connect standard error."),
-        "stdin" => ("boolean", "query", "Connect standard input."),
-        "stdout" => ("boolean", "query", "Connect standard output."),
-        "stream" => ("string", "query", "Which stream of the log: All, Stdout or Stderr."),
-        "tailLines" => ("integer", "query", "Only so many lines from the end."),
-        "timeoutSeconds" => ("integer", "query", "How long a list or watch may take."),
-        "timestamps" => ("boolean", "query", "Begin each line of the log with its time."),
-        "tty" => ("boolean", "query", "Use a terminal."),
-        "watch" => ("boolean", "query", "Send changes as they happen."),
+        "sinceSeconds" => {
+            ("integer", "query", "Returns only log lines that are newer than this many seconds.")
+        }
+        "stderr" => ("boolean", "query", "If true, attaches to standard error."),
+        "stdin" => ("boolean", "query", "If true, attaches to standard input."),
+        "stdout" => ("boolean", "query", "If true, attaches to standard output."),
+        "stream" => ("string", "query", "The log stream to return: All, Stdout or Stderr."),
+        "tailLines" => ("integer", "query", "Number of lines to return from the end of the log."),
+        "timeoutSeconds" => ("integer", "query", "Maximum duration of the list or watch, in seconds."),
+        "timestamps" => ("boolean", "query", "If true, prefixes each log line with its timestamp."),
+        "tty" => ("boolean", "query", "If true, allocates a terminal."),
+        "watch" => ("boolean", "query", "If true, streams changes as watch events."),
         _ => return None,
     })
 }

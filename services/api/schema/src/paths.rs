@@ -409,14 +409,14 @@ pub(crate) fn of_server(path: &str) -> Option<Path> {
         }
         ".well-known/openid-configuration" => (
             "getServiceAccountIssuerOpenIDConfiguration",
-            "get how tokens of service accounts can be checked",
+            "get the OpenID configuration of the service account issuer",
             "WellKnown",
             "application/json",
             None,
         ),
         "openid/v1/jwks" => (
             "getServiceAccountIssuerOpenIDKeyset",
-            "get the public keys that tokens of service accounts are checked with",
+            "get the public keys that verify service account tokens",
             "openid",
             "application/jwk-set+json",
             None,

@@ -86,8 +86,8 @@ pub(crate) fn schema(
         if own.is_empty() {
             own = format!("{item}List is a list of {item}.");
         }
-        fields.entry("items").or_insert_with(|| format!("The objects, each a {item}."));
-        fields.entry("metadata").or_insert_with(|| "What concerns the list as a whole.".to_owned());
+        fields.entry("items").or_insert_with(|| format!("List of {item} objects."));
+        fields.entry("metadata").or_insert_with(|| "Standard list metadata.".to_owned());
     }
     let mut needed = BTreeSet::new();
     let mut out = match kinds().message_named(name) {

@@ -37,9 +37,9 @@ fn main() {
                 "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
         default_definition(&mut definition);
         time("validate the definition", 20, || assert!(validate_definition(&definition, None).is_empty()));
-        time("read the schema", 20, || Structural::parse(schema).map(|_| ()).unwrap_or_default());
+        time("parse the schema", 20, || Structural::parse(schema).map(|_| ()).unwrap_or_default());
         let structural = Structural::parse(schema).unwrap_or_else(|errors| panic!("{errors:?}"));
-        time("find the schema that is shared", 20, || drop(black_box(Structural::parse(schema))));
+        time("look up the cached schema", 20, || drop(black_box(Structural::parse(schema))));
         let start = Instant::now();
         structural.validate(&object, None, Part::Whole);
         println!(
@@ -57,7 +57,7 @@ fn main() {
         black_box(structural.default(&mut object));
     });
     time("validate", 2000, || assert!(structural.validate(&object, None, Part::Whole).errors.is_empty()));
-    time("validate a change", 2000, || {
+    time("validate an update", 2000, || {
         assert!(structural.validate(&object, Some(&object), Part::Whole).errors.is_empty());
     });
 }

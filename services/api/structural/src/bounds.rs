@@ -51,7 +51,7 @@ pub(crate) fn too_much_to_compile(schema: &Schema) -> Option<String> {
     } else if rules > MAX_RULES {
         Some(format!("must have at most {MAX_RULES} x-kubernetes-validations"))
     } else if states > MAX_PATTERN_STATES {
-        Some("must have smaller patterns: repetitions multiply what they repeat".to_owned())
+        Some("must have smaller patterns: repeat counts multiply the size of a pattern".to_owned())
     } else {
         None
     }

@@ -27,7 +27,7 @@ pub(crate) fn validate(
 ) -> Vec<FieldError> {
     let mut found = node(value, schema, &At::Root, past, work);
     if work.is_over() {
-        found.add(Flaw::general("checking it against its schema takes too long".to_owned()), work);
+        found.add(Flaw::general("validation against the schema takes too long".to_owned()), work);
     }
     found.flaws.into_iter().map(|flaw| flaw.into_error(base)).collect()
 }

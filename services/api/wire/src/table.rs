@@ -92,10 +92,10 @@ const fn naming(name: &'static str, description: &'static str, priority: i32) ->
 }
 
 const NAME: Column = naming("Name", "Name of the object, unique for its resource within its namespace.", 0);
-const AGE: Column = text("Age", "How long ago the object was created.");
+const AGE: Column = text("Age", "Time since the object was created.");
 const CONTAINERS: Column = wide("Containers", "Names of the template's containers.");
 const IMAGES: Column = wide("Images", "Images of the template's containers.");
-const SELECTOR: Column = wide("Selector", "Which pods belong to it.");
+const SELECTOR: Column = wide("Selector", "The label selector for the pods.");
 
 /// For resources without columns of their own.
 const DEFAULT: Printer = Printer {
@@ -225,7 +225,7 @@ pub fn write_rows(
 
 fn put(value: &impl Serialize, out: &mut Vec<u8>) {
     // Everything written here has string keys, and a Vec takes every byte.
-    serde_json::to_writer(out, value).expect("tables are JSON");
+    serde_json::to_writer(out, value).expect("table data always serializes");
 }
 
 #[cfg(test)]

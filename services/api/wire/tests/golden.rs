@@ -78,7 +78,7 @@ fn which_columns_are_shown() {
 fn matches_file(name: &str, said: &str) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&file, said).expect("the tree can be written to");
+        std::fs::write(&file, said).expect("the golden file is writable");
     }
     let wanted = std::fs::read_to_string(&file).unwrap_or_default();
     if said == wanted {
@@ -87,5 +87,5 @@ fn matches_file(name: &str, said: &str) {
     let (now, before): (Vec<&str>, Vec<&str>) = (said.lines().collect(), wanted.lines().collect());
     before.iter().filter(|line| !now.contains(line)).for_each(|line| eprintln!("- {line}"));
     now.iter().filter(|line| !before.contains(line)).for_each(|line| eprintln!("+ {line}"));
-    panic!("{name} says otherwise; if what changed is meant to, run this test with UPDATE_GOLDEN=1");
+    panic!("{name} does not match; if the change is intended, run this test with UPDATE_GOLDEN=1");
 }

@@ -72,10 +72,10 @@ pub fn say_ready(what: &impl Serialize) -> Result<()> {
 /// Called first by a child: ends with its parent, even when that is killed.
 pub fn die_with_parent() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
-        .context("cannot ask to be told of the parent's death")?;
+        .context("failed to set the parent death signal")?;
     // The parent may have died before we asked.
     if rustix::process::getppid().is_none_or(|parent| parent.as_raw_nonzero().get() == 1) {
-        bail!("the parent process is gone");
+        bail!("the parent process has exited");
     }
     Ok(())
 }
@@ -99,7 +99,7 @@ impl Recipe {
                         return;
                     }
                 };
-                tracing::error!(child = %self.name, status = %describe(status), log = %self.log.display(), "died; starting it again");
+                tracing::error!(child = %self.name, status = %describe(status), log = %self.log.display(), "child process exited; restarting it");
                 loop {
                     tokio::select! {
                         () = tokio::time::sleep(delay) => {}
@@ -119,7 +119,7 @@ impl Recipe {
                             let _ = tell.try_send(said);
                             break;
                         }
-                        Err(error) => tracing::error!(child = %self.name, "not started: {error:#}"),
+                        Err(error) => tracing::error!(child = %self.name, "failed to restart child process: {error:#}"),
                     }
                 }
             }
@@ -151,7 +151,7 @@ impl Recipe {
                     }
                     Err(error) => format!("{error:#}"),
                 };
-                tracing::warn!(child = %self.name, %why, wait_ms = delay.as_millis() as u64, "down; starting it again");
+                tracing::warn!(child = %self.name, %why, wait_ms = delay.as_millis() as u64, "child process is down; restarting it");
                 tell.send_replace(Health::Down { why });
                 tokio::select! {
                     () = tokio::time::sleep(delay) => {}
@@ -196,7 +196,7 @@ impl Recipe {
         // Whatever else it prints is read and thrown away, or it would block once the pipe is full.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         let said = serde_json::from_str(&line)
-            .with_context(|| format!("{} said {line:?} instead of where it serves", self.name))?;
+            .with_context(|| format!("{} printed {line:?} instead of a readiness message", self.name))?;
         Ok((child, said))
     }
 
@@ -223,7 +223,7 @@ fn tail(path: &Path, bytes: u64) -> std::io::Result<String> {
 fn describe(status: std::io::Result<ExitStatus>) -> String {
     match status {
         Ok(status) => format!("ended with {status}"),
-        Err(error) => format!("was lost: {error}"),
+        Err(error) => format!("could not be waited for: {error}"),
     }
 }
 

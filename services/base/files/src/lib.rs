@@ -59,7 +59,7 @@ pub fn read_text(path: &Path) -> Result<Option<String>> {
 
 /// A folder that only its owner can look into.
 pub fn private_dir(path: &Path) -> Result<()> {
-    fs::create_dir_all(path).with_context(|| format!("cannot make the folder {}", path.display()))?;
+    fs::create_dir_all(path).with_context(|| format!("cannot create directory {}", path.display()))?;
     fs::set_permissions(path, Permissions::from_mode(0o700))
         .with_context(|| format!("cannot set permissions of {}", path.display()))
 }
@@ -81,7 +81,7 @@ pub fn lock_dir(dir: &Path) -> Result<DirLock> {
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         let holder = fs::read_to_string(&path).unwrap_or_default();
         bail!(
-            "{} is in use by process {}; stop it, or choose another folder with --data",
+            "{} is in use by process {}; stop it, or choose another directory with --data",
             dir.display(),
             holder.trim()
         );

@@ -37,7 +37,10 @@ fn name(address: SocketAddr) -> String {
 fn is_ours(stream: &UnixStream) -> io::Result<()> {
     match stream.peer_cred()?.uid() {
         uid if uid == rustix::process::geteuid().as_raw() => Ok(()),
-        uid => Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it is user {uid}'s"))),
+        uid => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("the peer process belongs to another user (uid {uid})"),
+        )),
     }
 }
 
@@ -218,10 +221,10 @@ mod tests {
         taken.write_all(b"answer").await.unwrap();
         assert!(
             tokio::time::timeout(Duration::from_millis(50), given.ended()).await.is_err(),
-            "it is in use"
+            "the connection is still in use"
         );
         drop(taken);
-        tokio::time::timeout(SOON, given.ended()).await.expect("the taker is through");
+        tokio::time::timeout(SOON, given.ended()).await.expect("the receiver closed the connection");
         given.back().unwrap().shutdown().await.unwrap();
         let mut answered = Vec::new();
         client.read_to_end(&mut answered).await.unwrap();

@@ -71,7 +71,7 @@ uuid_id!(
 uuid_id!(
     /// One customer.
     OrgId,
-    "organisation"
+    "organization"
 );
 uuid_id!(
     /// One cluster: a control plane, a Raft group, a CA, a data key.

@@ -15,28 +15,28 @@ use crate::subject;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    #[error("{what} is not usable")]
+    #[error("invalid {what}")]
     Input {
         what: &'static str,
         #[source]
         cause: rcgen::Error,
     },
-    #[error("the CA's key is not usable")]
+    #[error("invalid CA key")]
     CaKey {
         #[source]
         cause: rcgen::Error,
     },
-    #[error("the CA's certificate is of another key")]
+    #[error("the CA certificate does not match the CA key")]
     NotAPair,
-    #[error("{what} is not PEM")]
+    #[error("{what} is not valid PEM")]
     Pem {
         what: &'static str,
         #[source]
         cause: rustls_pki_types::pem::Error,
     },
-    #[error("making a certificate failed")]
+    #[error("failed to create a certificate")]
     Make(#[source] rcgen::Error),
-    #[error("a certificate's subject could not be written")]
+    #[error("failed to encode the certificate subject")]
     Subject,
 }
 

@@ -78,7 +78,7 @@ async fn carry<A: AsyncRead, B: AsyncWrite>(mut from: ReadHalf<A>, to: &mut Writ
 }
 
 fn stuck() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "nobody took what was sent")
+    io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the peer to read")
 }
 
 #[cfg(test)]
@@ -180,7 +180,7 @@ mod tests {
         client.set_zero_linger().unwrap();
         drop(client);
         let ended = tokio::time::timeout(Duration::from_secs(5), relay).await.expect("the relay ends");
-        assert!(ended.unwrap().is_err(), "a reset is no end");
+        assert!(ended.unwrap().is_err(), "a reset must be reported as an error");
         let mut heard = Vec::new();
         let _ = server.read_to_end(&mut heard).await;
         assert!(heard.is_empty());

@@ -75,9 +75,9 @@ mod tests {
         let first = shares.take("a");
         let second = shares.take("a");
         assert!(first.is_some() && second.is_some());
-        assert!(shares.take("a").is_none(), "a has its share");
+        assert!(shares.take("a").is_none(), "a is at its limit");
         let other = shares.take("b");
-        assert!(other.is_some(), "b has nothing to do with it");
+        assert!(other.is_some(), "b has its own limit");
         drop(first);
         assert!(shares.take("a").is_some());
         drop((second, other));

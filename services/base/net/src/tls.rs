@@ -9,11 +9,11 @@ use crate::pki::{Issued, PkiError, certs_from_pem, key_from_pem};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("certificate or key is not usable")]
+    #[error("invalid certificate or key")]
     Pki(#[from] PkiError),
-    #[error("TLS configuration is not usable")]
+    #[error("invalid TLS configuration")]
     Rustls(#[from] rustls::Error),
-    #[error("client certificate verifier is not usable")]
+    #[error("failed to build the client certificate verifier")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 

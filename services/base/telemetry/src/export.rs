@@ -63,10 +63,10 @@ impl Reporting {
             (Health::Unknown | Health::Answers, Err(error)) => tracing::warn!(
                 endpoint,
                 %error,
-                "the OpenTelemetry collector does not take spans; they are dropped until it does"
+                "failed to export spans to the OpenTelemetry collector; dropping spans until it recovers"
             ),
             (Health::Away, Ok(())) => {
-                tracing::info!(endpoint, "the OpenTelemetry collector takes spans again");
+                tracing::info!(endpoint, "the OpenTelemetry collector is accepting spans again");
             }
             (Health::Away, Err(_)) | (Health::Unknown | Health::Answers, Ok(())) => {}
         }

@@ -21,13 +21,13 @@ use tracing_subscriber::{EnvFilter, Layer};
 pub enum TelemetryError {
     #[error("ROADSTEAD_LOG is not a filter such as `info,store_raft=debug`")]
     Filter(#[source] tracing_subscriber::filter::ParseError),
-    #[error("OTLP export to {endpoint} cannot be set up")]
+    #[error("failed to set up OTLP export to {endpoint}")]
     Otlp {
         endpoint: String,
         #[source]
         cause: opentelemetry_otlp::ExporterBuildError,
     },
-    #[error("tracing was set up already")]
+    #[error("tracing is already initialized")]
     Twice(#[source] tracing_subscriber::util::TryInitError),
 }
 
@@ -74,7 +74,7 @@ impl Drop for Guard {
         if let Some(provider) = &self.provider
             && let Err(error) = provider.shutdown_with_timeout(export::FLUSH_PATIENCE)
         {
-            tracing::debug!(%error, "the last spans were not sent");
+            tracing::debug!(%error, "failed to flush the remaining spans");
         }
     }
 }
@@ -116,7 +116,7 @@ pub fn encode(registry: &Registry) -> String {
     let mut text = String::new();
     // Writing to a String fails only if a metric's own Display does.
     if prometheus_client::encoding::text::encode(&mut text, registry).is_err() {
-        tracing::error!("a metric could not be encoded");
+        tracing::error!("failed to encode a metric");
     }
     text
 }

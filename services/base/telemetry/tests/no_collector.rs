@@ -56,10 +56,10 @@ async fn a_collector_that_is_away_is_heard_of_once() {
     let started = Instant::now();
     tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();
     let took = started.elapsed();
-    assert!(took < Duration::from_secs(4), "the end waited for the collector: {took:?}");
+    assert!(took < Duration::from_secs(4), "shutdown waited for the collector: {took:?}");
 
     let said = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     let lines: Vec<&str> = said.lines().collect();
     assert_eq!(lines.len(), 1, "{said}");
-    assert!(lines[0].contains("WARN") && lines[0].contains("does not take spans"), "{said}");
+    assert!(lines[0].contains("WARN") && lines[0].contains("failed to export spans"), "{said}");
 }

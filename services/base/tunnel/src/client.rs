@@ -176,13 +176,13 @@ impl TunnelClient {
                 Err(error) => Ended::Broken(error.to_string()),
             };
             let (why, wait) = match ended {
-                Ended::Drained => ("the server asked to dial elsewhere".to_owned(), backoff.next()),
+                Ended::Drained => ("the server requested a reconnect".to_owned(), backoff.next()),
                 Ended::Superseded { by_us: true } => {
-                    ("a newer connection of ours".to_owned(), backoff.next())
+                    ("superseded by a newer connection from this process".to_owned(), backoff.next())
                 }
                 Ended::Superseded { by_us: false } => {
                     let why = "another machine connected under this node's name";
-                    warn!("{why}: two machines with one name take each other's tunnel away");
+                    warn!("{why}: two machines with the same node name keep replacing each other's tunnel");
                     (why.to_owned(), BACKOFF_MAX)
                 }
                 Ended::Broken(why) => (why, backoff.next()),
@@ -210,14 +210,14 @@ impl TunnelClient {
         let client =
             client.ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "the tunnel is down"))?;
         let value = MetadataValue::try_from(target)
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "not a target"))?;
+            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid target name"))?;
         let slot = self.shared.slots.clone().try_acquire_owned();
         let slot =
             slot.map_err(|_| io::Error::new(io::ErrorKind::ResourceBusy, "too many streams are open"))?;
         let opened = open(client, Call::Dial, TARGET, value, slot);
         tokio::time::timeout(DIAL_PATIENCE, opened)
             .await
-            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the server did not answer"))?
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the server"))?
     }
 
     /// How the tunnel is, and every change of it.
@@ -229,7 +229,7 @@ impl TunnelClient {
         tokio::time::timeout(CONNECT_PATIENCE, Session::start(&self.shared)).await.unwrap_or_else(|_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("no tunnel within {} s", CONNECT_PATIENCE.as_secs()),
+                format!("failed to establish the tunnel within {} s", CONNECT_PATIENCE.as_secs()),
             ))
         })
     }
@@ -288,7 +288,7 @@ impl Session {
             client.control(ReceiverStream::new(outbound)).await.map_err(status_to_io)?.into_inner();
         match inbound.message().await.map_err(status_to_io)? {
             Some(ToNode { message: Some(to_node::Message::Welcome(_)) }) => {}
-            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the server said no Welcome")),
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the server did not send Welcome")),
         }
         Ok(Session { client, inbound, answers, streams: JoinSet::new(), _connection: tasks })
     }
@@ -300,7 +300,7 @@ impl Session {
                 Some(_) = self.streams.join_next() => continue,
             };
             let message = match message {
-                Err(_) => return Ended::Broken("the server fell silent".to_owned()),
+                Err(_) => return Ended::Broken("the server stopped sending pings".to_owned()),
                 Ok(Err(status)) => return Ended::Broken(status_to_io(status).to_string()),
                 Ok(Ok(None)) => return Ended::Broken("the server ended the tunnel".to_owned()),
                 Ok(Ok(Some(message))) => message.message,
@@ -350,10 +350,12 @@ async fn serve_stream(
             let opened = open(client, Call::Data, STREAM_ID, MetadataValue::from(id), slot).await;
             let remote = match opened {
                 Ok(remote) => remote,
-                Err(error) => return debug!(id, %error, "the server no longer wants this stream"),
+                Err(error) => {
+                    return debug!(id, %error, "failed to attach the stream to the server's request");
+                }
             };
             if let Err(error) = base_net::relay(local, remote).await {
-                debug!(id, %error, "tunnel stream was cut");
+                debug!(id, %error, "tunnel stream was reset");
             }
         }
     }
@@ -377,7 +379,7 @@ async fn dial_local(
             Ok((stream, slot))
         }
         Ok(Err(error)) => Err((reason_of(&error), format!("dial {parsed}: {error}"))),
-        Err(_) => Err((Reason::TimedOut, format!("dial {parsed}: no answer"))),
+        Err(_) => Err((Reason::TimedOut, format!("dial {parsed}: timed out"))),
     }
 }
 

@@ -59,7 +59,7 @@ pub struct NoDials;
 
 impl DialHandler for NoDials {
     fn admit(&self, _: &str, target: &str) -> io::Result<()> {
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("nothing called {target:?} here")))
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("unknown tunnel target {target:?}")))
     }
     fn accept(&self, _: &str, _: &str, _: TunnelStream) {}
 }
@@ -193,7 +193,7 @@ impl Registry {
         for (name, node) in self.shared.nodes.lock().iter() {
             let drain = to_node::Message::Drain(proto::Drain {});
             if node.control.try_send(Ok(ToNode { message: Some(drain) })).is_err() {
-                debug!(node = %name, "no room to ask for a drain; the end of the connection will do");
+                debug!(node = %name, "failed to queue the drain message; the node will reconnect when the connection closes");
             }
         }
     }
@@ -303,7 +303,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
         let mut inbound = request.into_inner();
         let first = tokio::time::timeout(HELLO_PATIENCE, inbound.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("no Hello"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for Hello"))??;
         let Some(FromNode { message: Some(from_node::Message::Hello(hello)) }) = first else {
             return Err(Status::invalid_argument("the first message is not Hello"));
         };
@@ -328,7 +328,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
         let shared = self.shared.clone();
         tokio::spawn(async move {
             let why = tokio::select! {
-                () = shared.stop.cancelled() => "the server stops",
+                () = shared.stop.cancelled() => "the server is stopping",
                 () = superseded.cancelled() => "a newer connection took over",
                 why = follow(&shared, &node, inbound, control) => why,
             };
@@ -345,11 +345,13 @@ impl<H: DialHandler> tunnel_server::Tunnel for Endpoint<H> {
             .get(STREAM_ID)
             .and_then(|value| value.to_str().ok()?.parse::<u64>().ok())
             .ok_or_else(|| Status::invalid_argument("no stream id"))?;
-        let pending =
-            self.shared.take(&node, id).ok_or_else(|| Status::not_found("nobody waits for this stream"))?;
+        let pending = self
+            .shared
+            .take(&node, id)
+            .ok_or_else(|| Status::not_found("no pending request for this stream"))?;
         let (stream, outbound) = accept(request.into_inner(), Some(pending.slot));
         if pending.answer.send(Ok(stream)).is_err() {
-            return Err(Status::cancelled("whoever asked for this stream has gone"));
+            return Err(Status::cancelled("the request for this stream was canceled"));
         }
         Ok(Response::new(outbound))
     }
@@ -392,7 +394,7 @@ async fn follow(
             message = inbound.message() => message,
             now = pings.tick() => {
                 if now.saturating_duration_since(heard) > SILENCE {
-                    return "the node fell silent";
+                    return "the node stopped responding to pings";
                 }
                 nonce += 1;
                 let ping = to_node::Message::Ping(proto::Ping { nonce });
@@ -411,7 +413,7 @@ async fn follow(
                 }
             }
             Ok(Some(_)) => {} // Pong, a second Hello, or something a newer node says
-            Ok(None) => return "the node said goodbye",
+            Ok(None) => return "the node closed the control stream",
             Err(_) => return "the connection broke",
         }
     }

@@ -161,5 +161,5 @@ impl Drop for TunnelStream {
 }
 
 fn cut() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionReset, "the tunnel stream was cut")
+    io::Error::new(io::ErrorKind::ConnectionReset, "the tunnel stream was reset")
 }

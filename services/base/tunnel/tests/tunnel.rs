@@ -131,7 +131,7 @@ async fn round_trip(stream: TunnelStream, sent: Vec<u8>) {
     within("reading the echo", read.read_to_end(&mut got)).await.unwrap();
     writer.await.unwrap();
     assert_eq!(got.len(), expected.len());
-    assert!(got == expected, "bytes changed on the way");
+    assert!(got == expected, "the echoed bytes differ");
 }
 
 #[tokio::test]
@@ -167,7 +167,7 @@ async fn either_direction_may_end_first() {
     stream.write_all(&pattern(1, 100_000)).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut said = String::new();
-    within("the answer after our end", stream.read_to_string(&mut said)).await.unwrap();
+    within("the response after half-close", stream.read_to_string(&mut said)).await.unwrap();
     assert_eq!(said, "100000 bytes");
 
     let (heard_tx, mut heard) = tokio::sync::mpsc::channel(1);
@@ -184,11 +184,11 @@ async fn either_direction_may_end_first() {
     .await;
     let mut stream = world.open(speaks_first).await;
     let mut said = String::new();
-    within("their words", stream.read_to_string(&mut said)).await.unwrap();
+    within("reading the peer's data", stream.read_to_string(&mut said)).await.unwrap();
     assert_eq!(said, "bye");
     stream.write_all(b"but I go on").await.unwrap();
     stream.shutdown().await.unwrap();
-    assert_eq!(within("ours", heard.recv()).await.unwrap(), "but I go on");
+    assert_eq!(within("ours", heard.recv()).await.unwrap(), "the peer receiving our data");
 }
 
 #[tokio::test]
@@ -213,7 +213,7 @@ async fn a_stream_that_is_dropped_is_no_clean_end() {
 
     let mut stream = world.open(holds).await;
     world.cut_all();
-    let error = within("the cut", stream.read(&mut [0; 1])).await.unwrap_err();
+    let error = within("the reset", stream.read(&mut [0; 1])).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
 }
 
@@ -242,7 +242,7 @@ async fn a_slow_reader_stops_its_writer_and_nobody_else() {
     let block = vec![1; 64 * 1024];
     while let Ok(Ok(())) = tokio::time::timeout(Duration::from_millis(500), stuck.write_all(&block)).await {
         written += block.len();
-        assert!(written < 64 << 20, "nothing pushes back");
+        assert!(written < 64 << 20, "no backpressure");
     }
     round_trip(world.open(echo().await).await, pattern(3, 2_000_000)).await;
     // The stalled ones are alive.
@@ -263,7 +263,7 @@ async fn what_cannot_be_opened_says_why() {
         ("n1", "127.0.0.1:1".parse().unwrap(), io::ErrorKind::PermissionDenied),
         ("n2", closed, io::ErrorKind::NotConnected),
     ] {
-        let error = within("the answer", world.registry.open(node, address)).await.unwrap_err();
+        let error = within("the response", world.registry.open(node, address)).await.unwrap_err();
         assert_eq!(error.kind(), kind, "{node} {address}: {error}");
     }
     // Failures leave no slot taken: after many more than there are slots, all are still free.
@@ -289,8 +289,8 @@ async fn a_lost_connection_comes_back() {
         let mut state = client.state();
         state.mark_unchanged();
         world.cut_all();
-        within("the loss", state.changed()).await.unwrap();
-        within("the return", state.wait_for(|state| *state == State::Up)).await.unwrap();
+        within("the disconnect", state.changed()).await.unwrap();
+        within("the reconnect", state.wait_for(|state| *state == State::Up)).await.unwrap();
         let mut changes = world.registry.changes();
         within("the registry", async {
             while !world.registry.is_connected("n1") {
@@ -308,7 +308,9 @@ async fn the_newest_connection_of_a_name_wins() {
     let first = world.node("n1", "first", NoDials).await;
     let mut state = first.state();
     let second = world.node("n1", "second", NoDials).await;
-    let down = within("the first to hear", state.wait_for(|state| matches!(state, State::Down { .. }))).await;
+    let down =
+        within("the first client's disconnect", state.wait_for(|state| matches!(state, State::Down { .. })))
+            .await;
     let State::Down { why } = down.unwrap().clone() else { panic!("not down") };
     assert_eq!(why, "another machine connected under this node's name");
     assert_eq!(*second.state().borrow(), State::Up);
@@ -345,8 +347,8 @@ async fn a_drained_node_dials_anew_and_keeps_its_streams() {
     let mut state = client.state();
     state.mark_unchanged();
     world.registry.drain();
-    within("leaving", state.wait_for(|state| *state != State::Up)).await.unwrap();
-    within("arriving", state.wait_for(|state| *state == State::Up)).await.unwrap();
+    within("the disconnect", state.wait_for(|state| *state != State::Up)).await.unwrap();
+    within("the reconnect", state.wait_for(|state| *state == State::Up)).await.unwrap();
     old.write_all(b"still here").await.unwrap();
     let mut got = [0; 10];
     within("the old stream", old.read_exact(&mut got)).await.unwrap();
@@ -423,7 +425,7 @@ async fn a_hundred_thousand_failing_dials_and_a_thousand_copies_leave_nothing() 
     rounds(100).await; // buffers and the allocator reach their working size
     let [.., warm_kib] = usage();
     rounds(1000).await;
-    within("descriptors and tasks to be given back", async {
+    within("descriptors and tasks to be released", async {
         while usage()[0] > descriptors || usage()[1] > tasks {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -431,8 +433,8 @@ async fn a_hundred_thousand_failing_dials_and_a_thousand_copies_leave_nothing() 
     .await;
     let grown_kib = usage()[2].saturating_sub(warm_kib);
     println!("memory grew by {grown_kib} KiB");
-    assert!(grown_kib < 4096, "more than 40 bytes a dial");
-    assert!(!state.has_changed().unwrap(), "the connection was lost, and any leak with it");
+    assert!(grown_kib < 4096, "memory grew by more than 40 bytes per dial");
+    assert!(!state.has_changed().unwrap(), "the connection was lost, which would hide a leak");
 }
 
 #[tokio::test(start_paused = true)]

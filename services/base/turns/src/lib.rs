@@ -283,7 +283,7 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let took = self.since.elapsed();
         if took >= LONG {
-            tracing::debug!(ms = took.as_millis(), "a cluster computed for long without a pause");
+            tracing::debug!(ms = took.as_millis(), "a cluster task ran for a long time without yielding");
         }
         self.lane.end(nanoseconds(took));
     }
@@ -407,7 +407,7 @@ mod tests {
                     for _ in 0..50 {
                         tokio::task::yield_now().await;
                     }
-                    assert!(number % 10 != 3, "a panic keeps no permit");
+                    assert!(number % 10 != 3, "intentional panic, which must not leak a permit");
                 };
                 let task = tokio::spawn(lanes[number % 8].in_turn(work));
                 if number % 10 == 7 {
@@ -437,16 +437,16 @@ mod tests {
             tokio::task::yield_now().await;
         }
         tokio::spawn(quiet.in_turn(async move { say.send(7) })).await.unwrap().unwrap();
-        assert_eq!(long.await.unwrap(), (Ok(7), true), "and is in turn again afterwards");
+        assert_eq!(long.await.unwrap(), (Ok(7), true), "the task holds a permit again after offloading");
         assert_eq!((turns.state.lock().running, turns.aside.available_permits()), (0, 1));
         // One after the other, while a task that does not poll one of its futures holds up nobody.
         let task = busy.in_turn(async {
             let mut first = Box::pin(aside(|| 1));
             let polled = futures::poll!(&mut first);
-            assert!(polled.is_pending(), "it was done, and waits for its next turn");
+            assert!(polled.is_pending(), "the job is finished and the future waits to be scheduled");
             (aside(|| 2).await, first.await)
         });
         assert_eq!(tokio::spawn(task).await.unwrap(), (2, 1));
-        assert_eq!(aside(|| 1).await, 1, "where nobody has turns");
+        assert_eq!(aside(|| 1).await, 1, "offload also works outside the scheduler");
     }
 }

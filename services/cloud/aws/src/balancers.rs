@@ -95,14 +95,14 @@ fn doors(spec: &BalancerSpec) -> Result<Vec<Door>, CloudError> {
             }
             Some(other) => {
                 return Err(CloudError::Invalid(format!(
-                    "port {} leads to the node ports {} and {}; a network load balancer takes one",
+                    "port {} maps to both node ports {} and {}, but a Network Load Balancer supports only one",
                     door.port, other.node_port, door.node_port
                 )));
             }
         }
     }
     match doors.is_empty() {
-        true => Err(CloudError::Invalid("a balancer needs a port".to_owned())),
+        true => Err(CloudError::Invalid("a load balancer needs at least one port".to_owned())),
         false => Ok(doors.into_values().collect()),
     }
 }
@@ -114,7 +114,7 @@ fn admitted(doors: &[Door], ranges: &[String]) -> Result<BTreeSet<(String, u16, 
     let mut rules = BTreeSet::new();
     for range in ranges {
         if !is_cidr(range) {
-            return Err(CloudError::Invalid(format!("{range:?} is no address range")));
+            return Err(CloudError::Invalid(format!("{range:?} is not a valid CIDR")));
         }
         for door in doors {
             for transport in door.protocol.transports() {
@@ -148,7 +148,7 @@ impl Aws {
     pub(crate) async fn ensure_nlb(&self, spec: &BalancerSpec) -> Result<Balancer, CloudError> {
         if let Some(address) = spec.wanted_address {
             return Err(CloudError::Invalid(format!(
-                "AWS chooses a balancer's addresses; {address} cannot be had"
+                "cannot use the requested address {address}: AWS assigns load balancer addresses"
             )));
         }
         let doors = doors(spec)?;
@@ -167,7 +167,7 @@ impl Aws {
         };
         let arn = nlb
             .load_balancer_arn()
-            .ok_or_else(|| CloudError::Unavailable("ELB answered without an ARN".to_owned()))?;
+            .ok_or_else(|| CloudError::Unavailable("the ELB response has no load balancer ARN".to_owned()))?;
         let mut groups = BTreeMap::new();
         for door in &doors {
             let group = self.ensure_target_group(&name, door, &spec.health_check, &tags).await?;
@@ -199,13 +199,13 @@ impl Aws {
                 .load_balancer_arn(arn)
                 .send()
                 .await
-                .explain("deleting the balancer")?;
+                .explain("failed to delete the load balancer")?;
         }
         self.delete_target_groups(id, &BTreeSet::new()).await?;
         // Refused while the NLB's interfaces go, which takes AWS a minute; the caller asks again.
         match self.ec2.delete_security_group().group_id(&anchor.group_id).send().await {
             Err(error) if code(&error) == "InvalidGroup.NotFound" => Ok(()),
-            answer => answer.explain("deleting the balancer's security group").map(drop),
+            answer => answer.explain("failed to delete the load balancer's security group").map(drop),
         }
     }
 
@@ -231,7 +231,7 @@ impl Aws {
             self.ec2.describe_security_groups().set_filters(Some(filters)).into_paginator().send();
         let mut found = Vec::new();
         while let Some(page) = pages.next().await {
-            let page = page.explain("the list of security groups")?;
+            let page = page.explain("failed to list security groups")?;
             for group in page.security_groups() {
                 let tags = from_tags(group.tags());
                 let ours = || {
@@ -259,7 +259,7 @@ impl Aws {
             .ec2
             .create_security_group()
             .group_name(name)
-            .description("Who may connect to a balancer of a Kubernetes Service")
+            .description("Source ranges of the load balancer of a Kubernetes Service")
             .vpc_id(&self.vpc_id)
             .tag_specifications(
                 TagSpecification::builder()
@@ -273,9 +273,11 @@ impl Aws {
             Ok(made) => made.group_id().unwrap_or_default().to_owned(),
             // Made a moment ago by a call whose answer was lost, and not in lists yet.
             Err(error) if code(&error) == "InvalidGroup.Duplicate" => {
-                return Err(CloudError::Unavailable("the balancer's security group appears".to_owned()));
+                return Err(CloudError::Unavailable(
+                    "the load balancer's security group is not visible yet".to_owned(),
+                ));
             }
-            Err(error) => return Err(error).explain("a security group for the balancer"),
+            Err(error) => return Err(error).explain("failed to create the load balancer's security group"),
         };
         Ok(Anchor {
             group_id,
@@ -298,14 +300,14 @@ impl Aws {
             let asked = self.ec2.authorize_security_group_ingress().group_id(&anchor.group_id);
             match asked.set_ip_permissions(Some(permissions(&missing))).send().await {
                 Err(error) if code(&error) == "InvalidPermission.Duplicate" => {}
-                answer => drop(answer.explain("who may connect")?),
+                answer => drop(answer.explain("failed to add security group rules")?),
             }
         }
         if !surplus.is_empty() {
             let asked = self.ec2.revoke_security_group_ingress().group_id(&anchor.group_id);
             match asked.set_ip_permissions(Some(permissions(&surplus))).send().await {
                 Err(error) if code(&error) == "InvalidPermission.NotFound" => {}
-                answer => drop(answer.explain("who may connect")?),
+                answer => drop(answer.explain("failed to remove security group rules")?),
             }
         }
         Ok(())
@@ -316,7 +318,9 @@ impl Aws {
     async fn nlb(&self, name: &str) -> Result<Option<LoadBalancer>, CloudError> {
         match self.elb.describe_load_balancers().names(name).send().await {
             Err(error) if code(&error) == "LoadBalancerNotFound" => Ok(None),
-            answer => Ok(answer.explain("the balancer")?.load_balancers().first().cloned()),
+            answer => {
+                Ok(answer.explain("failed to describe the load balancer")?.load_balancers().first().cloned())
+            }
         }
     }
 
@@ -340,11 +344,11 @@ impl Aws {
             .config_override(once())
             .send()
             .await
-            .explain("a new balancer")?;
+            .explain("failed to create the load balancer")?;
         made.load_balancers()
             .first()
             .cloned()
-            .ok_or_else(|| CloudError::Unavailable("ELB answered without a balancer".to_owned()))
+            .ok_or_else(|| CloudError::Unavailable("the ELB response has no load balancer".to_owned()))
     }
 
     /// Listeners with their target groups: wanted ones are made or changed, others deleted.
@@ -356,7 +360,7 @@ impl Aws {
         let mut pages = self.elb.describe_listeners().load_balancer_arn(balancer).into_paginator().send();
         let mut kept = BTreeSet::new();
         while let Some(page) = pages.next().await {
-            for listener in page.explain("the listeners")?.listeners() {
+            for listener in page.explain("failed to list listeners")?.listeners() {
                 let Some(arn) = listener.listener_arn() else { continue };
                 let door = wanted.keys().find(|(port, protocol)| {
                     listener.port() == Some(i32::from(*port)) && listener.protocol() == Some(&protocol.aws())
@@ -367,7 +371,7 @@ impl Aws {
                         .listener_arn(arn)
                         .send()
                         .await
-                        .explain("deleting a listener")?;
+                        .explain("failed to delete a listener")?;
                     continue;
                 };
                 kept.insert(*door);
@@ -375,7 +379,7 @@ impl Aws {
                 if leads_to != Some(wanted[door].as_str()) {
                     let change =
                         self.elb.modify_listener().listener_arn(arn).default_actions(forward(&wanted[door]));
-                    change.send().await.explain("changing a listener")?;
+                    change.send().await.explain("failed to update a listener")?;
                 }
             }
         }
@@ -391,7 +395,7 @@ impl Aws {
                 .config_override(once())
                 .send()
                 .await
-                .explain("a new listener")?;
+                .explain("failed to create a listener")?;
         }
         Ok(())
     }
@@ -423,7 +427,7 @@ impl Aws {
                     .unhealthy_threshold_count(check.unhealthy_after)
                     .send()
                     .await
-                    .explain("changing the health check")?;
+                    .explain("failed to update the health check")?;
             }
             return Ok(arn);
         }
@@ -445,16 +449,18 @@ impl Aws {
             .set_tags(Some(elb_tags(tags)))
             .send()
             .await
-            .explain("a new target group")?;
+            .explain("failed to create a target group")?;
         let arn = made.target_groups().first().and_then(TargetGroup::target_group_arn);
         arn.map(ToOwned::to_owned)
-            .ok_or_else(|| CloudError::Unavailable("ELB answered without a target group".to_owned()))
+            .ok_or_else(|| CloudError::Unavailable("the ELB response has no target group".to_owned()))
     }
 
     async fn target_group(&self, name: &str) -> Result<Option<TargetGroup>, CloudError> {
         match self.elb.describe_target_groups().names(name).send().await {
             Err(error) if code(&error) == "TargetGroupNotFound" => Ok(None),
-            answer => Ok(answer.explain("the target group")?.target_groups().first().cloned()),
+            answer => {
+                Ok(answer.explain("failed to describe the target group")?.target_groups().first().cloned())
+            }
         }
     }
 
@@ -480,7 +486,7 @@ impl Aws {
             for some in missing.chunks(TARGETS_PER_CALL) {
                 let call =
                     self.elb.register_targets().target_group_arn(group).set_targets(Some(some.to_vec()));
-                call.send().await.explain("adding targets")?;
+                call.send().await.explain("failed to register targets")?;
             }
             let surplus: Vec<_> = registered
                 .difference(&wanted)
@@ -489,18 +495,23 @@ impl Aws {
             for some in surplus.chunks(TARGETS_PER_CALL) {
                 let call =
                     self.elb.deregister_targets().target_group_arn(group).set_targets(Some(some.to_vec()));
-                call.send().await.explain("removing targets")?;
+                call.send().await.explain("failed to deregister targets")?;
             }
             if surplus.is_empty() {
                 return Ok(());
             }
         }
-        Err(CloudError::Unavailable("the balancer's targets are still changing".to_owned()))
+        Err(CloudError::Unavailable("the load balancer's targets are still changing".to_owned()))
     }
 
     async fn registered(&self, group: &str) -> Result<BTreeSet<(String, i32)>, CloudError> {
-        let health =
-            self.elb.describe_target_health().target_group_arn(group).send().await.explain("the targets")?;
+        let health = self
+            .elb
+            .describe_target_health()
+            .target_group_arn(group)
+            .send()
+            .await
+            .explain("failed to list targets")?;
         let is_leaving = |one: &TargetHealthDescription| {
             one.target_health().and_then(|health| health.state()) == Some(&TargetHealthStateEnum::Draining)
         };
@@ -517,7 +528,7 @@ impl Aws {
         let prefix = format!("{balancer}-");
         let mut pages = self.elb.describe_target_groups().into_paginator().send();
         while let Some(page) = pages.next().await {
-            for group in page.explain("the target groups")?.target_groups() {
+            for group in page.explain("failed to list target groups")?.target_groups() {
                 let is_ours = group.target_group_name().is_some_and(|name| name.starts_with(&prefix));
                 let Some(arn) = group.target_group_arn().filter(|arn| is_ours && !kept.contains(arn)) else {
                     continue;
@@ -527,7 +538,7 @@ impl Aws {
                     .target_group_arn(arn)
                     .send()
                     .await
-                    .explain("deleting a target group")?;
+                    .explain("failed to delete a target group")?;
             }
         }
         Ok(())

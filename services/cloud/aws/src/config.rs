@@ -77,18 +77,18 @@ fn default_disk_gib() -> i32 {
 impl Config {
     /// The file, and the identity it names.
     pub fn read(path: &Path) -> Result<(Config, Identity)> {
-        let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
         let mut config: Config = serde_json::from_slice(&text)
-            .with_context(|| format!("{} is not as it should be", path.display()))?;
+            .with_context(|| format!("invalid configuration file {}", path.display()))?;
         let folder = path.parent().unwrap_or(Path::new(""));
         config.identity_file = folder.join(&config.identity_file);
         config.credentials_file = config.credentials_file.map(|file| folder.join(file));
         let file = &config.identity_file;
         let text = std::fs::read(file).with_context(|| {
-            format!("cannot read {}, which `roadstead up --cloud NAME=IP:PORT` writes", file.display())
+            format!("failed to read {}, which `roadstead up --cloud NAME=IP:PORT` writes", file.display())
         })?;
-        let identity =
-            serde_json::from_slice(&text).with_context(|| format!("{} is no identity", file.display()))?;
+        let identity = serde_json::from_slice(&text)
+            .with_context(|| format!("invalid identity file {}", file.display()))?;
         Ok((config, identity))
     }
 
@@ -111,7 +111,7 @@ impl Config {
             (!self.security_group_ids.is_empty(), "security_group_ids is empty"),
             (!self.image_id.is_empty(), "image_id is empty"),
             (!self.machine_types.is_empty(), "machine_types is empty"),
-            (self.disk_gib >= 8, "disk_gib is below 8, which Debian's image needs"),
+            (self.disk_gib >= 8, "disk_gib must be at least 8 for the Debian image"),
             (digest_is_fine, "node_binary.sha256 is not 64 hexadecimal digits"),
             (url_is_fine, "node_binary.url is not a plain https:// address"),
         ] {
@@ -155,7 +155,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("config.json");
         let said = || format!("{:#}", Config::read(&file).unwrap_err());
-        assert!(said().contains("cannot read"), "{}", said());
+        assert!(said().contains("failed to read"), "{}", said());
         std::fs::write(&file, "{}").unwrap();
         assert!(said().contains("missing field `region`"), "{}", said());
         let config = r#"{

@@ -78,14 +78,14 @@ impl Aws {
             .set_subnet_ids(Some(config.subnet_ids.clone()))
             .send()
             .await
-            .explain("the configured subnets")?;
+            .explain("failed to describe the configured subnets")?;
         let mut networks: Vec<String> =
             subnets.subnets().iter().filter_map(|one| one.vpc_id().map(ToOwned::to_owned)).collect();
         networks.sort();
         networks.dedup();
         let [vpc_id] = &networks[..] else {
             return Err(CloudError::Invalid(format!(
-                "the subnets are in {} networks, not in one",
+                "the subnets must be in one VPC, but are in {}",
                 networks.len()
             )));
         };

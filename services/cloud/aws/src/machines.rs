@@ -32,7 +32,7 @@ pub(crate) async fn types(ec2: &Client, names: &[String]) -> Result<Vec<MachineT
         .set_instance_types(Some(names.iter().map(|name| InstanceType::from(name.as_str())).collect()))
         .send()
         .await
-        .explain("the configured machine types")?;
+        .explain("failed to describe the configured machine types")?;
     let size = |name: &String| {
         let of = found
             .instance_types()
@@ -45,7 +45,9 @@ pub(crate) async fn types(ec2: &Client, names: &[String]) -> Result<Vec<MachineT
     names
         .iter()
         .map(|name| {
-            size(name).ok_or_else(|| CloudError::Invalid(format!("there is no instance type {name:?} here")))
+            size(name).ok_or_else(|| {
+                CloudError::Invalid(format!("instance type {name:?} does not exist in this region"))
+            })
         })
         .collect()
 }
@@ -56,7 +58,7 @@ impl Aws {
             let known: Vec<&str> =
                 self.description.machine_types.iter().map(|one| one.name.as_str()).collect();
             CloudError::Invalid(format!(
-                "there is no machine type {:?}; there are {}",
+                "unknown machine type {:?}; available types: {}",
                 spec.machine_type,
                 known.join(", ")
             ))
@@ -72,7 +74,7 @@ impl Aws {
             return match found.name == spec.name && found.machine_type == kind.name {
                 true => Ok(found),
                 false => Err(CloudError::TokenUsed(format!(
-                    "for the machine {} of type {}",
+                    "it belongs to machine {} of type {}",
                     found.name, found.machine_type
                 ))),
             };
@@ -81,7 +83,7 @@ impl Aws {
         for subnet in &self.config.subnet_ids {
             match self.run_instance(spec, kind, subnet, &tags, &script).await {
                 Err(error @ CloudError::Exhausted(_)) => {
-                    tracing::warn!(cluster = %spec.cluster, subnet, %error, "no machine here, trying the next subnet");
+                    tracing::warn!(cluster = %spec.cluster, subnet, %error, "failed to create an instance in this subnet; trying the next one");
                     refusal = error;
                 }
                 done => return done,
@@ -131,11 +133,11 @@ impl Aws {
             .tag_specifications(tagged(ResourceType::Volume))
             .send()
             .await
-            .explain("a new instance")?;
+            .explain("failed to create an instance")?;
         let instance = answer.instances().first();
         instance
             .and_then(|instance| self.machine(instance))
-            .ok_or_else(|| CloudError::Unavailable("EC2 answered without an instance".to_owned()))
+            .ok_or_else(|| CloudError::Unavailable("the EC2 response has no instance".to_owned()))
     }
 
     pub(crate) async fn instances(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
@@ -147,7 +149,7 @@ impl Aws {
                 continue;
             }
             if seen.contains(&machine.client_token) {
-                tracing::warn!(%cluster, instance = machine.id, "terminating a second instance of one token");
+                tracing::warn!(%cluster, instance = machine.id, "terminating a duplicate instance with the same client token");
                 self.terminate(&machine.id).await?;
                 machine.state = MachineState::Deleting;
             }
@@ -174,7 +176,7 @@ impl Aws {
     async fn terminate(&self, id: &str) -> Result<(), CloudError> {
         match self.ec2.terminate_instances().instance_ids(id).send().await {
             Err(error) if code(&error) == "InvalidInstanceID.NotFound" => Ok(()),
-            answer => answer.explain(&format!("terminating {id}")).map(drop),
+            answer => answer.explain(&format!("failed to terminate {id}")).map(drop),
         }
     }
 
@@ -185,7 +187,7 @@ impl Aws {
         let mut pages = self.ec2.describe_instances().set_filters(Some(filters)).into_paginator().send();
         let mut found = Vec::new();
         while let Some(page) = pages.next().await {
-            let page = page.explain("the list of instances")?;
+            let page = page.explain("failed to list instances")?;
             let instances = page.reservations().iter().flat_map(|reservation| reservation.instances());
             found.extend(instances.filter_map(|instance| self.machine(instance)));
         }

@@ -41,7 +41,8 @@ async fn run(arguments: Arguments) -> Result<()> {
     let _telemetry = base_telemetry::init(&base_telemetry::Options::from_env("roadstead-cloud-aws"))?;
     let listen = config.listen.unwrap_or(identity.address);
     // First the port: a provider that runs already is found out before the cloud is asked anything.
-    let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
+    let listener =
+        TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
     let region = config.region.clone();
     let cloud = cloud_aws::Aws::connect(config, SystemClock::shared()).await?;
     println!("provider {} ready on {} for {region}", identity.name, listener.local_addr()?);

@@ -34,7 +34,7 @@ pub(crate) fn tags(
             return Err(CloudError::Invalid(format!("the tag {key:?} is reserved")));
         }
         if key.chars().count() > 128 || value.chars().count() > 256 {
-            return Err(CloudError::Invalid(format!("the tag {key:?} is longer than AWS takes")));
+            return Err(CloudError::Invalid(format!("the tag {key:?} exceeds the AWS length limit")));
         }
         tags.insert(key.clone(), value.clone());
     }
@@ -43,9 +43,7 @@ pub(crate) fn tags(
     tags.insert(NAME.to_owned(), name.to_owned());
     tags.insert(SHOWN.to_owned(), shown.to_owned());
     match tags.len() > MAX_TAGS {
-        true => {
-            Err(CloudError::Invalid(format!("{} tags are more than the {MAX_TAGS} AWS takes", tags.len())))
-        }
+        true => Err(CloudError::Invalid(format!("{} tags exceed the AWS limit of {MAX_TAGS}", tags.len()))),
         false => Ok(tags),
     }
 }

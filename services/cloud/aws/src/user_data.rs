@@ -54,7 +54,7 @@ systemctl enable --now roadstead-node.service
         node = word(&spec.name),
     );
     match script.len() > MAX_BYTES {
-        true => Err(CloudError::Invalid("the join command is longer than EC2's user data".to_owned())),
+        true => Err(CloudError::Invalid("the join script exceeds the EC2 user data size limit".to_owned())),
         false => Ok(script),
     }
 }
@@ -65,12 +65,12 @@ fn server(spec: &MachineSpec, config: &Config) -> Result<String, CloudError> {
         return Ok(gateway.clone());
     }
     match spec.join.servers.first() {
-        None => Err(CloudError::Invalid("there is no server to join".to_owned())),
+        None => Err(CloudError::Invalid("no API server address is available for joining".to_owned())),
         // The instance would look for its cluster on itself, for ever, and be paid for.
         Some(server) if server.ip().is_loopback() || server.ip().is_unspecified() => {
             Err(CloudError::Invalid(format!(
-                "an instance cannot reach the fleet's gateway at {server}: start the fleet with --gateway at \
-                 an address that it can, or set `gateway` in the provider's configuration"
+                "an instance cannot reach the fleet's gateway at {server}: start the fleet with a \
+                 reachable --gateway address, or set `gateway` in the provider's configuration"
             )))
         }
         Some(server) => Ok(server.to_string()),
@@ -137,7 +137,7 @@ mod tests {
         let mut nowhere = spec("a", 1);
         nowhere.join.servers.clear();
         assert!(script(&nowhere, &config()).is_err());
-        assert!(script(&spec("a", 1000), &config()).is_err(), "EC2 takes 16 KiB");
+        assert!(script(&spec("a", 1000), &config()).is_err(), "EC2 limits user data to 16 KiB");
     }
 
     #[test]

@@ -157,10 +157,7 @@ async fn a_balancer_is_what_was_asked_for_and_changes_in_place() {
             "no port",
         ),
         (Box::new(|spec| spec.source_ranges = vec!["everybody".to_owned()]), "no range"),
-        (
-            Box::new(|spec| spec.wanted_address = Some("192.0.2.9".parse().unwrap())),
-            "an address of one's own",
-        ),
+        (Box::new(|spec| spec.wanted_address = Some("192.0.2.9".parse().unwrap())), "a requested address"),
     ] {
         let mut wrong = balancer(cluster, "wrong");
         change(&mut wrong);

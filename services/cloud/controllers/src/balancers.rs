@@ -81,7 +81,9 @@ impl From<crate::LedgerError> for Failure {
 type Ended = Result<Option<Duration>, Failure>;
 
 async fn ensure(shared: &Shared, view: &ServiceView, events: &mut Vec<EventText>) -> Ended {
-    let token = view.token().ok_or_else(|| Failure::Quiet("a uid that is no token".to_owned()))?;
+    let token = view
+        .token()
+        .ok_or_else(|| Failure::Quiet("the Service UID is not a valid client token".to_owned()))?;
     let entry = shared.state.lock().entries.get(&token).cloned();
     if entry.as_ref().is_some_and(Entry::is_deleting) {
         // It had one until a moment ago, which is on its way out under the same token.
@@ -162,7 +164,7 @@ async fn call(cloud: &SharedCloud, spec: &BalancerSpec) -> Result<Balancer, Stri
     let balancer = cloud.ensure_balancer(spec).await.map_err(|error| error.to_string())?;
     match balancer.client_token == spec.client_token && balancer.cluster == spec.cluster {
         true => Ok(balancer),
-        false => Err("the provider answered with another balancer".to_owned()),
+        false => Err("the provider returned a different load balancer".to_owned()),
     }
 }
 
@@ -227,7 +229,9 @@ async fn patch(
 
 /// Takes the balancer away, then the finalizer, so that the Service may go or be something else.
 async fn clean_up(shared: &Shared, view: &ServiceView, events: &mut Vec<EventText>) -> Ended {
-    let token = view.token().ok_or_else(|| Failure::Quiet("a uid that is no token".to_owned()))?;
+    let token = view
+        .token()
+        .ok_or_else(|| Failure::Quiet("the Service UID is not a valid client token".to_owned()))?;
     let entry = shared.state.lock().entries.get(&token).cloned();
     if let Some(entry) = entry {
         if !entry.is_deleting() {

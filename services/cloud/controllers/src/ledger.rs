@@ -138,7 +138,7 @@ pub struct Gone {
 /// Why the books could not be written: no leader, another leader, no room. The loop tries again, and is
 /// stopped if its leadership is over.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the ledger cannot be written: {0}")]
+#[error("failed to write the ledger: {0}")]
 pub struct LedgerError(pub String);
 
 /// The books of one cluster, under one leadership.

@@ -91,7 +91,7 @@ async fn act(shared: &Shared, action: Action) -> Result<Vec<Key>, String> {
             };
             tracing::warn!(
                 tenant = %shared.cluster, token = %client_token, kept = keep.is_some(),
-                "a machine that is not in the ledger"
+                "found a machine that is not in the ledger"
             );
             let entry = if keep.is_some() { entry } else { entry.leaving(shared.now()) };
             shared.put(entry).await.map_err(said)?;
@@ -285,7 +285,7 @@ async fn create(shared: &Shared, entry: &Entry) -> Outcome {
             hold(shared, pool.id, error.to_string(), refused);
             // It ends by itself within the hour, should this fail.
             if let Err(why) = shared.joining.withdraw(name).await {
-                tracing::warn!(tenant = %shared.cluster, machine = %name, why, "a join token was left behind");
+                tracing::warn!(tenant = %shared.cluster, machine = %name, why, "failed to revoke a join token");
             }
             match shared.strike(&entry.token).await {
                 Ok(()) => Outcome::poke(Key::Pools),
@@ -301,7 +301,7 @@ async fn ask(cloud: &SharedCloud, spec: &MachineSpec) -> Result<Machine, CloudEr
     // A provider that answers with another machine is broken; what it did is found by its list.
     match machine.client_token == spec.client_token && machine.cluster == spec.cluster {
         true => Ok(machine),
-        false => Err(CloudError::Unavailable("it answered with another machine".to_owned())),
+        false => Err(CloudError::Unavailable("the provider returned a different machine".to_owned())),
     }
 }
 
@@ -338,7 +338,7 @@ struct Draining {
 /// Asks every pod that would be missed to leave the node.
 async fn drain(api: &SharedApi, node: &str) -> Result<Draining, Status> {
     let fields = FieldSelector::parse(&format!("spec.nodeName={node}"))
-        .map_err(|_| Status::internal("a node's name is no field selector"))?;
+        .map_err(|_| Status::internal("the node name is not valid in a field selector"))?;
     let pods = api.list(&PODS, ListOptions { fields, ..ListOptions::default() }).await?.items;
     let mut found = Draining { left: 0, stays: None };
     for pod in pods.iter().filter(|pod| is_missed(pod)) {
@@ -366,7 +366,7 @@ async fn drain(api: &SharedApi, node: &str) -> Result<Draining, Status> {
                 found.stays.get_or_insert_with(|| format!("pod {namespace}/{name} stays: {why}"));
             }
             Err(status) => {
-                tracing::debug!(node, pod = name, %status, "not evicted yet");
+                tracing::debug!(node, pod = name, %status, "failed to evict pod; will retry");
             }
         }
     }

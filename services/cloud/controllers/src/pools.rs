@@ -110,18 +110,18 @@ impl Seen<'_> {
     fn fault(&self, entry: &Entry) -> Option<String> {
         let Phase::Made { at, .. } = &entry.phase else { return None };
         if self.is_absent(entry) {
-            return Some("the provider does not have it any more".to_owned());
+            return Some("the machine no longer exists at the provider".to_owned());
         }
         let machine = self.machine(entry)?;
         if machine.state == MachineState::Failed {
-            return Some(format!("it failed: {}", machine.message));
+            return Some(format!("the machine failed: {}", machine.message));
         }
         let unknown = !self.nodes.contains_key(entry.name());
         if unknown && *at + JOIN_PATIENCE < self.now {
             let minutes = JOIN_PATIENCE.as_secs() / 60;
             return Some(match machine.message.as_str() {
-                "" => format!("it did not join within {minutes} min"),
-                why => format!("it did not join within {minutes} min: {why}"),
+                "" => format!("the machine did not join within {minutes} min"),
+                why => format!("the machine did not join within {minutes} min: {why}"),
             });
         }
         None
@@ -336,9 +336,9 @@ pub(crate) fn status(seen: &Seen<'_>, pool: &Pool, problem: Option<&(String, boo
             && *at + SLOW_TO_JOIN < seen.now
         {
             message = match seen.nodes.contains_key(name) {
-                true => "it joined, and its node is not Ready".to_owned(),
+                true => "the machine has joined, but its node is not Ready".to_owned(),
                 false => format!(
-                    "it runs and has not joined; after {} min another one takes its place",
+                    "the machine is running but has not joined; it is replaced after {} min",
                     JOIN_PATIENCE.as_secs() / 60
                 ),
             };

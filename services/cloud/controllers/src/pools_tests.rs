@@ -164,17 +164,17 @@ fn a_pool_gets_as_many_machines_as_it_wants() {
     let running = MachineState::Running;
     for (what, world, wanted) in [
         ("nothing there", world(2), "begin, begin"),
-        ("as wanted", world(1).joined("a"), ""),
-        ("one is on its way", world(2).joined("a").intended("b"), ""),
+        ("at the desired size", world(1).joined("a"), ""),
+        ("one is being created", world(2).joined("a").intended("b"), ""),
         ("no provider", world(2).with(|w| w.no_provider = true), ""),
-        ("failures lately", world(2).with(|w| w.held = true), ""),
+        ("in backoff", world(2).with(|w| w.held = true), ""),
         ("draining", world(2).joined("a").with(|w| w.draining = true), "leave a"),
-        ("the pool goes", world(2).joined("a").with(|w| w.pool.deleting = true), "leave a"),
-        ("one is leaving", world(1).deleting("a", Some("m-a"), 5).listed("a", running), "begin"),
-        ("a large pool comes in portions", world(500), &["begin"; 10].join(", ")),
-        ("and waits for a portion", (0..10).fold(world(500), |w, n| w.intended(&format!("n{n}"))), ""),
+        ("the pool is being deleted", world(2).joined("a").with(|w| w.pool.deleting = true), "leave a"),
+        ("one is being deleted", world(1).deleting("a", Some("m-a"), 5).listed("a", running), "begin"),
+        ("a large pool is created in batches", world(500), &["begin"; 10].join(", ")),
+        ("waits for the current batch", (0..10).fold(world(500), |w, n| w.intended(&format!("n{n}"))), ""),
         (
-            "too many: the unborn, then the unjoined, then the newest",
+            "too many: remove uncreated, then unjoined, then newest machines",
             world(1)
                 .joined("old")
                 .joined("new")
@@ -183,22 +183,26 @@ fn a_pool_gets_as_many_machines_as_it_wants() {
                 .intended("unborn"),
             "leave unborn, leave unjoined, leave new",
         ),
-        ("not to be begun while too many", world(0).intended("a").with(|w| w.held = true), "leave a"),
+        ("scales down during backoff", world(0).intended("a").with(|w| w.held = true), "leave a"),
         (
             "failed",
             world(1).made("a", 50).listed("a", MachineState::Failed),
-            "replace a (it failed: why), begin",
+            "replace a (the machine failed: why), begin",
         ),
-        ("vanished", world(1).made("a", 50), "replace a (the provider does not have it any more), begin"),
+        (
+            "vanished",
+            world(1).made("a", 50),
+            "replace a (the machine no longer exists at the provider), begin",
+        ),
         ("too young to be listed", world(1).made("a", 5), ""),
         ("slow to join", world(1).made("a", 500).listed("a", running), ""),
         (
             "never joins",
             world(1).made("a", 601).listed("a", running),
-            "replace a (it did not join within 10 min: why), begin",
+            "replace a (the machine did not join within 10 min: why), begin",
         ),
         (
-            "joined but unready is the node lifecycle's",
+            "a joined but unready node is left to the node lifecycle controller",
             world(1).joined("a").node("a", |n| n.ready = false),
             "",
         ),
@@ -208,13 +212,13 @@ fn a_pool_gets_as_many_machines_as_it_wants() {
             world(0).listed("a", running).with(|w| w.pool.deleting = true),
             "delete a",
         ),
-        ("one that goes already", world(0).listed("a", MachineState::Deleting), ""),
+        ("a machine that is already being deleted", world(0).listed("a", MachineState::Deleting), ""),
         (
             "a Node whose machine is gone",
             world(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-n".into()))),
             "forget n",
         ),
-        ("a Ready Node is believed", world(0).node("n", |n| n.provider_id = Some("fake:///m-n".into())), ""),
+        ("a Ready Node is kept", world(0).node("n", |n| n.provider_id = Some("fake:///m-n".into())), ""),
         (
             "a Node of another region of the same cloud",
             world(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("fake:///m-far".into()))).with(
@@ -240,7 +244,7 @@ fn a_pool_gets_as_many_machines_as_it_wants() {
             world(0).node("n", |n| (n.ready, n.provider_id) = (false, Some("aws:///i-1".into()))),
             "",
         ),
-        ("a Node that came by itself", world(0).node("n", |n| n.ready = false), ""),
+        ("a manually joined Node", world(0).node("n", |n| n.ready = false), ""),
     ] {
         assert_eq!(world.plan(), wanted, "{what}");
     }
@@ -270,7 +274,7 @@ fn a_machine_takes_one_step_after_another() {
     );
     let leaving = || world(0).deleting("a", Some("m-a"), 5).listed("a", running);
     for (what, world, farewell, wanted) in [
-        ("on the books", world(1).intended("a"), Farewell::Begun, "create"),
+        ("recorded in the ledger", world(1).intended("a"), Farewell::Begun, "create"),
         ("made", world(1).made("a", 5).listed("a", running), Farewell::Begun, "wait"),
         ("its Node is there", world(1).joined("a"), Farewell::Begun, first_mark.as_str()),
         ("marked", world(1).joined("a").node("a", marked), Farewell::Begun, "rest"),
@@ -283,8 +287,8 @@ fn a_machine_takes_one_step_after_another() {
             Farewell::Begun,
             r#"mark {"metadata":{"labels":{"team":"blue"}}}"#,
         ),
-        ("leaving: no pods come any more", leaving().node("a", |_| {}), Farewell::Begun, "cordon"),
-        ("leaving: pods go", leaving().node("a", |n| n.unschedulable = true), Farewell::Begun, "drain"),
+        ("leaving: cordon first", leaving().node("a", |_| {}), Farewell::Begun, "cordon"),
+        ("leaving: evict pods", leaving().node("a", |n| n.unschedulable = true), Farewell::Begun, "drain"),
         (
             "leaving: pods are gone",
             leaving().node("a", |n| n.unschedulable = true),
@@ -305,7 +309,7 @@ fn a_machine_takes_one_step_after_another() {
         ),
         ("leaving: no Node", leaving(), Farewell::Begun, r#"delete { id: "m-a" }"#),
         (
-            "leaving: the cluster goes, nobody waits for pods",
+            "leaving: the cluster is being deleted, so the drain is skipped",
             leaving().node("a", |_| {}).with(|w| w.draining = true),
             Farewell::Begun,
             "deletenode",
@@ -317,7 +321,7 @@ fn a_machine_takes_one_step_after_another() {
             "deletenode",
         ),
         (
-            "leaving: the provider is at it",
+            "leaving: the provider is deleting it",
             world(0).deleting("a", Some("m-a"), 5).listed("a", MachineState::Deleting),
             Farewell::Begun,
             "wait",
@@ -329,10 +333,10 @@ fn a_machine_takes_one_step_after_another() {
             Farewell::Begun,
             "deletenode",
         ),
-        ("nobody knows whether it was made", world(0).deleting("a", None, 59), Farewell::Begun, "wait"),
-        ("it was not", world(0).deleting("a", None, 60), Farewell::Begun, "close"),
+        ("unknown whether it was created", world(0).deleting("a", None, 59), Farewell::Begun, "wait"),
+        ("it was not created", world(0).deleting("a", None, 60), Farewell::Begun, "close"),
         (
-            "it was",
+            "it was created",
             world(0).deleting("a", None, 5).listed("a", running),
             Farewell::Begun,
             r#"delete { id: "m-a" }"#,
@@ -389,8 +393,8 @@ fn status_says_where_machines_are() {
             r#"d joined """#,
             r#"e deleting """#,
             r#"f failed "why""#,
-            r#"g running "it runs and has not joined; after 10 min another one takes its place""#,
-            r#"h running "it joined, and its node is not Ready""#
+            r#"g running "the machine is running but has not joined; it is replaced after 10 min""#,
+            r#"h running "the machine has joined, but its node is not Ready""#
         ]
     );
     assert_eq!((status.message.as_str(), status.refused), ("used up: the quota", false));

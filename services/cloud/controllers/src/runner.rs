@@ -313,7 +313,7 @@ async fn read_ledger(shared: &Shared) {
             }
             Err(error) => {
                 failures += 1;
-                tracing::debug!(tenant = %shared.cluster, %error, "ledger not read yet");
+                tracing::debug!(tenant = %shared.cluster, %error, "failed to load the ledger; will retry");
                 tokio::time::sleep(RELIST.after(failures)).await;
             }
         }
@@ -490,7 +490,7 @@ impl Runner {
         match outcome.failure {
             Some(why) => {
                 let wait_ms = self.queue.retry(&key, now.1).as_millis() as u64;
-                tracing::info!(tenant = %self.shared.cluster, ?key, wait_ms, why, "will try again");
+                tracing::info!(tenant = %self.shared.cluster, ?key, wait_ms, why, "failed to reconcile cloud resources; will retry");
             }
             None => {
                 self.queue.forget(&key);
@@ -688,7 +688,7 @@ fn follow(api: SharedApi, of: Gvr) -> BoxStream<'static, Signal> {
                             return Some((Signal::Listed(list.items), next));
                         }
                         Err(status) => {
-                            tracing::debug!(resource = %of, %status, "not listed yet");
+                            tracing::debug!(resource = %of, %status, "failed to list; will retry");
                             tokio::time::sleep(RELIST.after(failures + 1)).await;
                             Following::List { failures: failures + 1 }
                         }
@@ -698,7 +698,7 @@ fn follow(api: SharedApi, of: Gvr) -> BoxStream<'static, Signal> {
                             Ok(stream) => Following::Stream { stream, after },
                             Err(status) if status.code == 410 => Following::List { failures },
                             Err(status) => {
-                                tracing::debug!(resource = %of, %status, "not watched yet");
+                                tracing::debug!(resource = %of, %status, "failed to watch; will retry");
                                 tokio::time::sleep(RELIST.after(failures + 1)).await;
                                 Following::Watch { after, failures: failures + 1 }
                             }

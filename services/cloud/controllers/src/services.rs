@@ -97,14 +97,14 @@ impl ServiceView {
             let Some(listen) = number("port").filter(|port| *port > 0) else { continue };
             let Some(node_port) = number("nodePort").filter(|port| *port > 0) else {
                 return Err(format!(
-                    "port {listen} has no node port, which this provider's balancers need: \
-                     set allocateLoadBalancerNodePorts, or nodePort"
+                    "port {listen} has no node port, which this provider's load balancers require: set \
+                     allocateLoadBalancerNodePorts or nodePort"
                 ));
             };
             let protocol = match port["protocol"].as_str() {
                 Some("UDP") => Protocol::Udp,
                 Some("TCP") | None => Protocol::Tcp,
-                Some(other) => return Err(format!("balancers carry TCP and UDP, not {other}")),
+                Some(other) => return Err(format!("load balancers support only TCP and UDP, not {other}")),
             };
             listeners.push(Listener { port: listen, protocol, node_port });
         }

@@ -40,7 +40,7 @@ fn who_needs_a_balancer() {
             Need::Cleanup,
         ),
         (
-            "somebody else's class",
+            "another controller's class",
             Box::new(|value| value["spec"]["loadBalancerClass"] = json!("example.com/theirs")),
             Need::Nothing,
         ),
@@ -95,7 +95,7 @@ fn what_it_asks_for() {
             "Udp 53->30053, Tcp 53->30054 | 30054 tcp |  | ",
         ),
         (
-            "UDP alone: the kubelet is asked",
+            "UDP only: the health check uses the kubelet port",
             |value| value["spec"]["ports"][0]["protocol"] = json!("UDP"),
             "Udp 80->30080 | 10250 tcp |  | ",
         ),
@@ -113,12 +113,12 @@ fn what_it_asks_for() {
             "Tcp 80->30080 | 30080 tcp | 10.0.0.0/8 192.0.2.0/24 | ",
         ),
         (
-            "ranges as they were given once",
+            "ranges from the legacy annotation",
             |value| value["metadata"]["annotations"] = json!({SOURCE_RANGES: "10.0.0.0/8, 192.0.2.0/24"}),
             "Tcp 80->30080 | 30080 tcp | 10.0.0.0/8 192.0.2.0/24 | ",
         ),
         (
-            "everybody",
+            "all addresses",
             |value| value["spec"]["loadBalancerSourceRanges"] = json!(["0.0.0.0/0"]),
             "Tcp 80->30080 | 30080 tcp |  | ",
         ),
@@ -135,7 +135,7 @@ fn what_it_asks_for() {
         (
             "SCTP",
             |value| value["spec"]["ports"][0]["protocol"] = json!("SCTP"),
-            "no: balancers carry TCP and UDP, not SCTP",
+            "no: load balancers support only TCP and UDP, not SCTP",
         ),
         ("no ports", |value| value["spec"]["ports"] = json!([]), "no: requested load balancer with no ports"),
         (
@@ -143,8 +143,8 @@ fn what_it_asks_for() {
             |value| {
                 value["spec"]["ports"][0].as_object_mut().unwrap().remove("nodePort");
             },
-            "no: port 80 has no node port, which this provider's balancers need: \
-             set allocateLoadBalancerNodePorts, or nodePort",
+            "no: port 80 has no node port, which this provider's load balancers require: set \
+             allocateLoadBalancerNodePorts or nodePort",
         ),
     ];
     for (what, change, wanted) in rows {
@@ -182,7 +182,7 @@ fn which_nodes_are_targets() {
         ),
         ("being deleted", |node| node.deleting = true, false),
         ("without an address", |node| node.internal_ip = None, false),
-        ("whose machine goes", |node| node.name = "leaving".to_owned(), false),
+        ("its machine is being deleted", |node| node.name = "leaving".to_owned(), false),
     ];
     for (what, change, wanted) in rows {
         let mut one = node("a");

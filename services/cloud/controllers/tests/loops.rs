@@ -239,7 +239,7 @@ impl Cluster {
             self.boot();
             assert!(
                 Instant::now() < deadline,
-                "{what}: never\n{:#?}\n{:#?}\n{:#?}\n{:?}",
+                "{what}: timed out\n{:#?}\n{:#?}\n{:#?}\n{:?}",
                 self.status(),
                 self.books.entries.lock(),
                 self.cloud.machines(),
@@ -271,7 +271,7 @@ async fn a_pool_grows_shrinks_and_goes() {
     for machine in cluster.cloud.machines() {
         assert_eq!(cluster.cloud.join_of(&machine.name).unwrap().labels["team"], "blue");
         cluster
-            .until("the node says where it is from", |cluster| {
+            .until("the node has its provider ID and labels", |cluster| {
                 let node = cluster.api.read(&NODES, "", &machine.name).unwrap_or_default();
                 node["spec"]["providerID"] == machine.provider_id.as_str()
                     && node["metadata"]["labels"]["roadstead.dev/node-pool"] == "workers"
@@ -280,7 +280,7 @@ async fn a_pool_grows_shrinks_and_goes() {
             .await;
     }
 
-    cluster.until("who has joined needs no token", |cluster| cluster.door.0.lock().is_empty()).await;
+    cluster.until("the tokens of joined nodes are revoked", |cluster| cluster.door.0.lock().is_empty()).await;
 
     // A pod on each: they are asked to leave before their node goes.
     for machine in cluster.cloud.machines() {
@@ -302,7 +302,7 @@ async fn a_pool_grows_shrinks_and_goes() {
             evicted.len() >= 2
         })
         .await;
-    assert_eq!(cluster.cloud.machines().len(), 3, "no machine goes while its pods are there");
+    assert_eq!(cluster.cloud.machines().len(), 3, "no machine is deleted while it has pods");
     let writes = cluster.api.writes();
     for machine in cluster.cloud.machines() {
         if writes.iter().any(|write| write.contains(&format!("default/{}", machine.name))) {
@@ -350,7 +350,7 @@ async fn a_leader_that_dies_between_intent_call_and_outcome_leaks_nothing_and_ma
         assert!(reached, "{what}");
         cluster.kill().await;
         let intents = cluster.books.entries.lock().len();
-        assert_eq!(intents, 1, "{what}: it is on the books");
+        assert_eq!(intents, 1, "{what}: the ledger has the entry");
         cluster.lead();
         cluster.until_joined(size as usize).await;
         let made = cluster.cloud.count(Call::CreateMachine);
@@ -400,10 +400,10 @@ async fn errors_of_the_provider_are_said_and_got_over() {
     let id = cluster.pool(1);
     held.reached().await;
     let pool = cluster.status().pools.remove(0);
-    assert_eq!((pool.message.as_str(), pool.refused), ("used up: no more today", false));
+    assert_eq!((pool.message.as_str(), pool.refused), ("quota or capacity exhausted: no more today", false));
     held.release();
     cluster.until_joined(1).await;
-    cluster.until("no complaint is left", |cluster| cluster.status().pools[0].message.is_empty()).await;
+    cluster.until("the error is cleared", |cluster| cluster.status().pools[0].message.is_empty()).await;
 
     // The answer got lost: the machine is there, once.
     cluster.cloud.lose_answer(Call::CreateMachine);
@@ -430,7 +430,7 @@ async fn errors_of_the_provider_are_said_and_got_over() {
     assert!(message.contains("nobody there"), "{message:?}");
     held.release();
     cluster.until_joined(4).await;
-    cluster.until("it is well again", |cluster| cluster.status().pools[0].message.is_empty()).await;
+    cluster.until("the error is cleared", |cluster| cluster.status().pools[0].message.is_empty()).await;
 }
 
 #[tokio::test]
@@ -442,7 +442,11 @@ async fn machines_that_fail_or_vanish_are_replaced() {
     cluster.cloud.set_machine(&before[0], MachineState::Failed, "its disk broke");
     let name = cluster.cloud.machines().into_iter().find(|one| one.id == before[0]).unwrap().name;
     cluster.node(&name, false);
-    cluster.until("it is said", |cluster| cluster.status().pools[0].message.contains("its disk broke")).await;
+    cluster
+        .until("the failure is reported", |cluster| {
+            cluster.status().pools[0].message.contains("its disk broke")
+        })
+        .await;
     cluster.until_joined(2).await;
     let after: Vec<String> = cluster.cloud.machines().into_iter().map(|one| one.id).collect();
     assert!(!after.contains(&before[0]) && after.contains(&before[1]), "{before:?} {after:?}");
@@ -469,7 +473,9 @@ async fn a_service_gets_an_address_and_gives_it_back() {
     cluster.node("n2", true);
     cluster.until("two targets", |cluster| cluster.cloud.balancers()[0].0.targets.len() == 2).await;
     cluster
-        .until("it is said", |cluster| cluster.reasons().contains(&"UpdatedLoadBalancer".to_owned()))
+        .until("the update is reported", |cluster| {
+            cluster.reasons().contains(&"UpdatedLoadBalancer".to_owned())
+        })
         .await;
     cluster.api.remove(&NODES, "", "n1");
     cluster.until("one target", |cluster| cluster.cloud.balancers()[0].0.targets.len() == 1).await;
@@ -477,14 +483,14 @@ async fn a_service_gets_an_address_and_gives_it_back() {
     // Somebody deletes the balancer behind our back: a minute later it is there again.
     let calls = cluster.cloud.count(Call::EnsureBalancer);
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(cluster.cloud.count(Call::EnsureBalancer), calls, "nothing is asked for twice");
+    assert_eq!(cluster.cloud.count(Call::EnsureBalancer), calls, "no call is repeated");
 
     // Another type: the balancer goes, then the finalizer.
     let mut changed = cluster.api.read(&SERVICES, "default", "web").unwrap();
     changed["spec"]["type"] = json!("ClusterIP");
     cluster.api.put(&SERVICES, changed);
     cluster
-        .until("given back", |cluster| {
+        .until("the load balancer is deleted", |cluster| {
             let service = cluster.api.read(&SERVICES, "default", "web").unwrap();
             cluster.cloud.balancers().is_empty()
                 && cluster.books.entries.lock().is_empty()
@@ -513,7 +519,10 @@ async fn a_service_s_failure_is_an_event_and_is_tried_again() {
     let events = cluster.api.all(&EVENTS);
     let failed: Vec<&Value> = events.iter().filter(|one| one["reason"] == "SyncLoadBalancerFailed").collect();
     assert_eq!(failed[0]["type"], "Warning");
-    assert!(failed[0]["message"].as_str().unwrap().ends_with("used up: no addresses"), "{failed:?}");
+    assert!(
+        failed[0]["message"].as_str().unwrap().ends_with("quota or capacity exhausted: no addresses"),
+        "{failed:?}"
+    );
 }
 
 #[tokio::test]

@@ -54,10 +54,10 @@ impl Remote {
 
 /// An answer that lacks what was asked for, or is not well formed: a broken provider. It may have acted.
 fn broken(error: CloudError) -> CloudError {
-    CloudError::Unavailable(format!("the provider's answer is not understood: {error}"))
+    CloudError::Unavailable(format!("the provider's response is malformed: {error}"))
 }
 fn nothing() -> CloudError {
-    CloudError::Unavailable("the provider's answer is empty".to_owned())
+    CloudError::Unavailable("the provider's response is empty".to_owned())
 }
 
 #[async_trait]

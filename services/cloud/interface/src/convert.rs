@@ -22,7 +22,7 @@ const LONGEST_TEXT: usize = 256;
 type Parsed<T> = Result<T, CloudError>;
 
 fn parse<T: FromStr>(what: &str, given: &str) -> Parsed<T> {
-    given.parse().map_err(|_| CloudError::Invalid(format!("{what} {given:?} is not understood")))
+    given.parse().map_err(|_| CloudError::Invalid(format!("invalid {what} {given:?}")))
 }
 
 pub(crate) fn cluster(given: &str) -> Parsed<TenantId> {
@@ -35,7 +35,7 @@ fn tags(given: impl IntoIterator<Item = (String, String)>) -> Parsed<Tags> {
         && tags.iter().all(|(key, value)| key.len() <= LONGEST_TEXT && value.len() <= LONGEST_TEXT);
     match fine {
         true => Ok(tags),
-        false => Err(CloudError::Invalid("too many tags, or too long ones".to_owned())),
+        false => Err(CloudError::Invalid("too many tags, or a tag is too long".to_owned())),
     }
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn cidr(given: &str) -> Parsed<()> {
 
 fn moment(unix_ms: i64) -> Parsed<Timestamp> {
     Timestamp::from_millisecond(unix_ms)
-        .map_err(|_| CloudError::Unavailable(format!("{unix_ms} is not a moment")))
+        .map_err(|_| CloudError::Unavailable(format!("{unix_ms} is not a valid timestamp")))
 }
 
 impl From<Description> for proto::DescribeResponse {
@@ -158,7 +158,8 @@ impl From<&MachineSpec> for proto::CreateMachineRequest {
 impl TryFrom<proto::CreateMachineRequest> for MachineSpec {
     type Error = CloudError;
     fn try_from(of: proto::CreateMachineRequest) -> Parsed<MachineSpec> {
-        let join = of.join.ok_or_else(|| CloudError::Invalid("no join parameters".to_owned()))?;
+        let join =
+            of.join.ok_or_else(|| CloudError::Invalid("the join parameters are missing".to_owned()))?;
         let servers: Parsed<Vec<_>> = join.servers.iter().map(|one| parse("server", one)).collect();
         Ok(MachineSpec {
             cluster: cluster(&of.cluster_id)?,
@@ -280,16 +281,18 @@ impl TryFrom<proto::EnsureLoadBalancerRequest> for BalancerSpec {
     type Error = CloudError;
     fn try_from(of: proto::EnsureLoadBalancerRequest) -> Parsed<BalancerSpec> {
         let invalid = |why: &str| CloudError::Invalid(why.to_owned());
-        let check = of.health_check.ok_or_else(|| invalid("no health check"))?;
+        let check = of.health_check.ok_or_else(|| invalid("the health check is missing"))?;
         if of.listeners.is_empty() || of.listeners.len() > MOST_LISTENERS {
-            return Err(invalid("a balancer has 1 to 500 listeners"));
+            return Err(invalid("a load balancer must have 1 to 500 listeners"));
         }
         let mut listeners = Vec::new();
         for one in &of.listeners {
             let protocol = match one.protocol() {
                 proto::Protocol::Tcp => Protocol::Tcp,
                 proto::Protocol::Udp => Protocol::Udp,
-                proto::Protocol::Unspecified => return Err(invalid("a listener's protocol is TCP or UDP")),
+                proto::Protocol::Unspecified => {
+                    return Err(invalid("a listener's protocol must be TCP or UDP"));
+                }
             };
             let listener = Listener { port: port(one.port)?, protocol, node_port: port(one.node_port)? };
             let taken = |other: &Listener| (other.port, other.protocol) == (listener.port, protocol);
@@ -308,10 +311,10 @@ impl TryFrom<proto::EnsureLoadBalancerRequest> for BalancerSpec {
         let targets: Parsed<Vec<_>> = of.targets.into_iter().map(target).collect();
         of.source_ranges.iter().try_for_each(|range| cidr(range))?;
         if check.interval_ms == 0 || check.timeout_ms == 0 {
-            return Err(invalid("a health check's times are above zero"));
+            return Err(invalid("the health check's interval and timeout must be greater than zero"));
         }
         if check.http_path.bytes().any(|byte| byte <= b' ' || byte == 127) {
-            return Err(invalid("a health check's path has no spaces"));
+            return Err(invalid("the health check's path must not contain spaces or control characters"));
         }
         let wanted = Some(&of.wanted_address).filter(|text| !text.is_empty());
         Ok(BalancerSpec {
@@ -330,7 +333,7 @@ impl TryFrom<proto::EnsureLoadBalancerRequest> for BalancerSpec {
                 healthy_after: check.healthy_after.max(1),
             },
             tags: tags(of.tags)?,
-            wanted_address: wanted.map(|text| parse("wanted address", text)).transpose()?,
+            wanted_address: wanted.map(|text| parse("requested address", text)).transpose()?,
         })
     }
 }

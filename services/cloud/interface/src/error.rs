@@ -5,19 +5,19 @@ use tonic::{Code, Status};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
     /// Never works; whoever asked must ask for something else.
-    #[error("the provider refuses this: {0}")]
+    #[error("the provider rejected the request: {0}")]
     Invalid(String),
     /// The client token belongs to something else already.
-    #[error("the client token was used before: {0}")]
+    #[error("the client token is already in use: {0}")]
     TokenUsed(String),
     /// A quota or a pool is used up: try again slowly.
-    #[error("used up: {0}")]
+    #[error("quota or capacity exhausted: {0}")]
     Exhausted(String),
     /// The cloud does not accept the provider's own credentials; its operator has to act.
-    #[error("the cloud refuses the provider's credentials: {0}")]
+    #[error("the cloud rejected the provider's credentials: {0}")]
     Denied(String),
     /// The provider has no such thing.
-    #[error("the provider cannot do this: {0}")]
+    #[error("the provider does not support this operation: {0}")]
     Unsupported(String),
     /// Try again; it may have happened.
     #[error("the provider is not available: {0}")]

@@ -203,7 +203,7 @@ impl Cloud for Fake {
                     && (spec.machine_type.is_empty() || found.machine_type == spec.machine_type);
                 return match fits {
                     true => Ok(found.clone()),
-                    false => Err(CloudError::TokenUsed(format!("machine {} has it", found.id))),
+                    false => Err(CloudError::TokenUsed(format!("it belongs to machine {}", found.id))),
                 };
             }
             let machine_type = match spec.machine_type.as_str() {
@@ -212,7 +212,7 @@ impl Cloud for Fake {
                 other => return Err(CloudError::Invalid(format!("no machine type {other:?}"))),
             };
             if state.quota.is_some_and(|most| state.machines.len() >= most) {
-                return Err(CloudError::Exhausted("the quota of machines".to_owned()));
+                return Err(CloudError::Exhausted("the machine quota is reached".to_owned()));
             }
             state.made += 1;
             let id = format!("m-{:04}", state.made);

@@ -34,7 +34,7 @@ impl Identity {
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // The key must not end up in a log.
-        f.debug_struct("Identity")
+        f.debug_struct("ProviderIdentity")
             .field("name", &self.name)
             .field("address", &self.address)
             .finish_non_exhaustive()

@@ -88,7 +88,9 @@ impl FromStr for ClientToken {
             && given.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         match fine {
             true => Ok(ClientToken(given.to_owned())),
-            false => Err(CloudError::Invalid(format!("client token {given:?} is not 1 to 64 of a-zA-Z0-9-"))),
+            false => Err(CloudError::Invalid(format!(
+                "client token {given:?} must be 1 to 64 characters of a-zA-Z0-9-"
+            ))),
         }
     }
 }
@@ -139,7 +141,7 @@ impl fmt::Debug for Join {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The id of a token is public, its secret is not.
         let id = self.token.split('.').next().unwrap_or_default();
-        f.debug_struct("Join")
+        f.debug_struct("JoinParameters")
             .field("servers", &self.servers)
             .field("token_id", &id)
             .field("labels", &self.labels)

@@ -38,7 +38,7 @@ pub fn serve(
         let incoming = TcpListenerStream::new(listener);
         let until = async move { stop.cancelled().await };
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, until).await {
-            tracing::error!(error = &error as &dyn std::error::Error, "the provider's gRPC server ended");
+            tracing::error!(error = &error as &dyn std::error::Error, "the provider's gRPC server failed");
         }
     });
     Ok(())
@@ -54,7 +54,7 @@ fn cells_only(request: Request<()>) -> Result<Request<()>, Status> {
     });
     match name.as_deref() == Some(CALLER) {
         true => Ok(request),
-        false => Err(Status::unauthenticated("only cells ask a cloud provider")),
+        false => Err(Status::unauthenticated("only cells may call a cloud provider")),
     }
 }
 

@@ -73,7 +73,7 @@ impl Bench {
     }
 
     async fn machine_is_gone(&self, cluster: TenantId, id: &str) {
-        self.until("a deleted machine goes", async || {
+        self.until("a deleted machine disappears from the list", async || {
             let left = self.cloud.list_machines(cluster).await.map_err(|error| error.to_string())?;
             match left.iter().find(|one| one.id == id) {
                 None => Ok(()),
@@ -94,7 +94,7 @@ pub async fn describes_itself(bench: &Bench) {
     assert!(!it.name.is_empty(), "a provider has a name");
     assert!(!it.capabilities.machines || !it.machine_types.is_empty(), "machines have types");
     for kind in &it.machine_types {
-        assert!(kind.cpu_millis > 0 && kind.memory_bytes > 0, "{kind:?} is of some size");
+        assert!(kind.cpu_millis > 0 && kind.memory_bytes > 0, "{kind:?} must have CPU and memory");
     }
 }
 
@@ -127,7 +127,7 @@ pub async fn machines(bench: &Bench) {
 
     // The same token in another cluster is another machine.
     let other = cloud.create_machine(&bench.machine(theirs, &token, "suite-a")).await.expect("create");
-    assert_ne!(other.id, one.id, "tokens are a cluster's own");
+    assert_ne!(other.id, one.id, "tokens are scoped to a cluster");
 
     // A token is not used for two things.
     let changed = cloud.create_machine(&bench.machine(ours, &token, "suite-b")).await;
@@ -153,12 +153,12 @@ pub async fn machines(bench: &Bench) {
         .await;
 
     // Nobody deletes another's; deleting twice, or what never was, is fine.
-    cloud.delete_machine(theirs, &one.id).await.expect("deleting another's is nothing");
+    cloud.delete_machine(theirs, &one.id).await.expect("deleting another cluster's machine has no effect");
     assert_eq!(cloud.list_machines(ours).await.expect("list").len(), 1, "still there");
     cloud.delete_machine(ours, &one.id).await.expect("delete");
     cloud.delete_machine(ours, &one.id).await.expect("delete again");
     bench.machine_is_gone(ours, &one.id).await;
-    cloud.delete_machine(ours, &one.id).await.expect("delete what is gone");
+    cloud.delete_machine(ours, &one.id).await.expect("delete an already deleted machine");
     cloud.delete_machine(theirs, &other.id).await.expect("delete");
     bench.machine_is_gone(theirs, &other.id).await;
 }
@@ -199,26 +199,29 @@ pub async fn balancers(bench: &Bench) {
     spec.targets.clear();
     spec.health_check.port = 30_090;
     let changed = cloud.ensure_balancer(&spec).await.expect("change");
-    assert_eq!(changed.id, one.id, "a change makes no new one");
+    assert_eq!(changed.id, one.id, "an update keeps the ID");
     let same_place = |one: &Balancer| (one.addresses.clone(), one.hostname.clone());
     let after = cloud.list_balancers(ours).await.expect("list");
     assert_eq!(
         after.iter().map(same_place).collect::<Vec<_>>(),
         [same_place(&ready)],
-        "it stays where it is"
+        "an update keeps the address"
     );
 
     let other = cloud.ensure_balancer(&bench.balancer(theirs, &token)).await.expect("ensure");
-    assert_ne!(other.id, one.id, "tokens are a cluster's own");
+    assert_ne!(other.id, one.id, "tokens are scoped to a cluster");
 
-    cloud.delete_balancer(theirs, &one.id).await.expect("deleting another's is nothing");
+    cloud
+        .delete_balancer(theirs, &one.id)
+        .await
+        .expect("deleting another cluster's load balancer has no effect");
     assert_eq!(cloud.list_balancers(ours).await.expect("list").len(), 1, "still there");
     for (cluster, id) in [(ours, &one.id), (ours, &one.id), (theirs, &other.id)] {
         cloud.delete_balancer(cluster, id).await.expect("delete, or delete again");
     }
     for cluster in [ours, theirs] {
         bench
-            .until("a deleted balancer goes", async || {
+            .until("a deleted load balancer disappears from the list", async || {
                 match cloud.list_balancers(cluster).await.map_err(|error| error.to_string())?.as_slice() {
                     [] => Ok(()),
                     left => Err(format!("{left:?}")),

@@ -53,17 +53,17 @@ impl Balancers {
     ) -> Result<Arc<Balancers>> {
         base_files::private_dir(dir)?;
         let mut running = BTreeMap::new();
-        for entry in std::fs::read_dir(dir).context("cannot read the balancers' folder")? {
+        for entry in std::fs::read_dir(dir).context("failed to read the load balancer directory")? {
             let path = entry?.path();
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let bytes = std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
             let mut record: Record = match serde_json::from_slice(&bytes) {
                 Ok(record) => record,
                 // The caller makes it anew; the file is kept for whoever wants to know.
                 Err(error) => {
-                    tracing::error!(file = %path.display(), %error, "damaged: a balancer is lost");
+                    tracing::error!(file = %path.display(), %error, "failed to parse a load balancer record; skipping it");
                     continue;
                 }
             };
@@ -115,7 +115,9 @@ impl Balancers {
             Some(one) => (one.record.balancer.clone(), false),
             None => {
                 if running.len() >= MOST {
-                    return Err(CloudError::Exhausted(format!("this provider has {MOST} balancers at most")));
+                    return Err(CloudError::Exhausted(format!(
+                        "this provider supports at most {MOST} load balancers"
+                    )));
                 }
                 let address = self.address(&running, spec.wanted_address)?;
                 let balancer = Balancer {
@@ -137,7 +139,7 @@ impl Balancers {
         record.balancer.name = spec.name.clone();
         record.balancer.tags = spec.tags.clone();
         let [address] = record.balancer.addresses[..] else {
-            return Err(CloudError::Unavailable("this balancer has no address".to_owned()));
+            return Err(CloudError::Unavailable("the load balancer has no address".to_owned()));
         };
         let same = running.get(&id).is_some_and(|one| {
             one.record.spec == *spec && one.record.balancer.state == BalancerState::Active
@@ -173,7 +175,9 @@ impl Balancers {
         }
         match std::fs::remove_file(self.path(id)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(CloudError::Unavailable(format!("its record cannot be removed: {error}")));
+                return Err(CloudError::Unavailable(format!(
+                    "failed to remove the load balancer's record: {error}"
+                )));
             }
             _ => {}
         }
@@ -194,12 +198,12 @@ impl Balancers {
         if let Some(wanted) = wanted {
             return match self.pool.contains(wanted) {
                 false => Err(CloudError::Invalid(format!("{wanted} is not in {}", self.pool))),
-                true if taken(&wanted) => Err(CloudError::Exhausted(format!("{wanted} is taken"))),
+                true if taken(&wanted) => Err(CloudError::Exhausted(format!("{wanted} is already in use"))),
                 true => Ok(wanted),
             };
         }
         let free = (1..).map_while(|offset| self.pool.nth(offset)).find(|address| !taken(address));
-        free.ok_or_else(|| CloudError::Exhausted(format!("every address of {} is taken", self.pool)))
+        free.ok_or_else(|| CloudError::Exhausted(format!("all addresses in {} are in use", self.pool)))
     }
 
     fn path(&self, id: &str) -> PathBuf {

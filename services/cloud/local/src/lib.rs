@@ -117,7 +117,7 @@ impl Local {
                     binary,
                 };
                 let opened = Machines::open(settings, &RunId::of(folder), clock, tasks).await;
-                Some(opened.context("machines")?)
+                Some(opened.context("failed to restore machines")?)
             }
             None => None,
         };

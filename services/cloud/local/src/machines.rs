@@ -80,7 +80,7 @@ impl Machines {
         base_files::private_dir(&settings.dir)?;
         let host = HostNetwork::attach(run_id).await?;
         let mut slots = BTreeMap::new();
-        for entry in std::fs::read_dir(&settings.dir).context("cannot read the machines' folder")? {
+        for entry in std::fs::read_dir(&settings.dir).context("failed to read the machine directory")? {
             let folder = entry?.path();
             match read_record(&folder) {
                 Ok(Some(record)) => {
@@ -89,8 +89,8 @@ impl Machines {
                 }
                 // Killed before the machine was on the books: nothing else of it can be there.
                 Ok(None) => std::fs::remove_dir_all(&folder)
-                    .with_context(|| format!("cannot remove {}", folder.display()))?,
-                Err(error) => tracing::error!("a machine is lost: {error:#}"),
+                    .with_context(|| format!("failed to remove {}", folder.display()))?,
+                Err(error) => tracing::error!("failed to read a machine record; skipping it: {error:#}"),
             }
         }
         let machines = Arc::new(Machines {
@@ -130,22 +130,24 @@ impl Machines {
                 && (spec.machine_type.is_empty() || machine.machine_type == spec.machine_type);
             return match fits {
                 true => Ok(machine.clone()),
-                false => Err(CloudError::TokenUsed(format!("machine {} has it", machine.name))),
+                false => Err(CloudError::TokenUsed(format!("it belongs to machine {}", machine.name))),
             };
         }
         let Some(machine_type) = wanted else {
             let names: Vec<&str> = self.settings.types.iter().map(|one| one.name.as_str()).collect();
             let given = &spec.machine_type;
-            return Err(CloudError::Invalid(format!("no machine type {given:?}; there are {names:?}")));
+            return Err(CloudError::Invalid(format!(
+                "unknown machine type {given:?}; available types: {names:?}"
+            )));
         };
         if slots.len() >= usize::from(self.settings.most) {
             let most = self.settings.most;
-            return Err(CloudError::Exhausted(format!("this provider has {most} machines at most")));
+            return Err(CloudError::Exhausted(format!("this provider supports at most {most} machines")));
         }
         let taken = |number: &u8| slots.values().any(|slot| slot.record.number == *number);
         let number = (FIRST_NUMBER..NODES_MAX).find(|number| !taken(number));
         let number =
-            number.ok_or_else(|| CloudError::Exhausted("the bridge has no place left".to_owned()))?;
+            number.ok_or_else(|| CloudError::Exhausted("the bridge has no free addresses".to_owned()))?;
         let address = self.host.node_address(number).map_err(unavailable)?;
         let record = Record {
             machine: Machine {
@@ -200,7 +202,7 @@ impl Machines {
 
     pub(crate) async fn stop(&self) {
         if !self.tasks.stop(STOP_PATIENCE).await {
-            tracing::warn!("some machines still run; the next start sweeps them");
+            tracing::warn!("timed out stopping machines; the next start cleans them up");
         }
     }
 
@@ -234,8 +236,8 @@ impl Machines {
             }
             own.stop(END_PATIENCE).await;
             while let Err(error) = self.take_away(&id, delete.is_cancelled()).await {
-                tracing::warn!(machine = id, "not taken away yet: {error:#}");
-                self.say(&id, None, &format!("not deleted yet: {error:#}"));
+                tracing::warn!(machine = id, "failed to tear down machine; will retry: {error:#}");
+                self.say(&id, None, &format!("failed to delete the machine: {error:#}"));
                 if stop.is_cancelled() {
                     return;
                 }
@@ -259,8 +261,8 @@ impl Machines {
                 }
                 Err(error) => {
                     drop(slot);
-                    self.say(id, None, &format!("not started yet: {error:#}"));
-                    tracing::warn!(machine = id, "not started yet: {error:#}");
+                    self.say(id, None, &format!("failed to start the machine: {error:#}"));
+                    tracing::warn!(machine = id, "failed to start machine; will retry: {error:#}");
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -269,7 +271,7 @@ impl Machines {
 
     async fn start(&self, id: &str, tasks: &Tasks) -> Result<watch::Receiver<Health>> {
         let record = self.slots.lock().get(id).map(|slot| slot.record.clone());
-        let record = record.context("it is gone")?;
+        let record = record.context("the machine no longer exists")?;
         let machine_type = self.settings.types.iter().find(|one| one.name == record.machine.machine_type);
         let machine_type = machine_type.or(self.settings.types.first()).context("no machine types")?;
         let taint = |one: &cloud_interface::Taint| TaintConfig {
@@ -364,7 +366,7 @@ fn read_record(folder: &Path) -> Result<Option<Record>> {
     let path = record_file(folder);
     let Some(text) = base_files::read_text(&path)? else { return Ok(None) };
     let mut record: Record =
-        serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?;
+        serde_json::from_str(&text).with_context(|| format!("failed to parse {}", path.display()))?;
     // Nothing runs yet.
     record.machine.state = if record.deleting { MachineState::Deleting } else { MachineState::Pending };
     Ok(Some(record))
@@ -373,7 +375,7 @@ fn read_record(folder: &Path) -> Result<Option<Record>> {
 fn remove_all(folder: &Path) -> Result<()> {
     match std::fs::remove_dir_all(folder) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", folder.display()))
+            Err(error).with_context(|| format!("failed to remove {}", folder.display()))
         }
         _ => Ok(()),
     }

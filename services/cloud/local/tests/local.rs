@@ -197,7 +197,7 @@ async fn a_restart_keeps_addresses_and_ports() {
     assert_eq!(places[0], places[1]);
     let mut addresses: Vec<_> = places[0].iter().map(|(_, addresses)| addresses[0]).collect();
     addresses.dedup();
-    assert_eq!(addresses.len(), 3, "each has its own");
+    assert_eq!(addresses.len(), 3, "each load balancer has its own address");
 }
 
 #[tokio::test]
@@ -228,7 +228,7 @@ async fn a_port_that_is_taken_is_said_and_served_once_it_is_free() {
     let error = local.ensure_balancer(&wanted).await.unwrap_err();
     assert!(error.to_string().contains("127.78.5.1:8080"), "{error}");
     let listed = local.list_balancers(cluster).await.unwrap();
-    assert_eq!(listed.len(), 1, "it is on the books, to be deleted or tried again: {listed:?}");
+    assert_eq!(listed.len(), 1, "it is recorded, so that it can be deleted or retried: {listed:?}");
     drop(squatter);
     assert_eq!(local.ensure_balancer(&wanted).await.unwrap().id, listed[0].id);
 }
@@ -360,7 +360,11 @@ async fn machines_keep_the_promises_and_leave_nothing() {
     }
     until_running(&local, cluster, 0).await;
     assert_eq!(namespaces(&name).await, 0, "after deletion");
-    assert_eq!(std::fs::read_dir(config.data_dir.join("machines")).unwrap().count(), 0, "no folder is left");
+    assert_eq!(
+        std::fs::read_dir(config.data_dir.join("machines")).unwrap().count(),
+        0,
+        "no directory is left"
+    );
     local.stop().await;
     bridge.remove().await.unwrap();
 }

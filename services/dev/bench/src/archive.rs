@@ -51,7 +51,7 @@ impl Archive {
                 {
                     ensure!(
                         written.elapsed() < Duration::from_secs(60),
-                        "revision {revision} is not archived"
+                        "revision {revision} was not backed up in time"
                     );
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -87,13 +87,13 @@ impl Archive {
             format!("fork of {} ConfigMaps of 1 KiB to its first read, {} times", self.archived, self.forks);
         Ok(vec![
             Row::new(
-                format!("acknowledged write to archived, {} times, slowest", self.forks),
+                format!("acknowledged write to backup, {} times, slowest", self.forks),
                 millis(lags.max()),
                 "at most 10 s",
             ),
             Row::new(format!("{fork}, p50"), millis(forks.value_at_quantile(0.5)), "under 1 s"),
             Row::new(format!("{fork}, slowest"), millis(forks.max()), "under 1 s"),
-            Row::new(format!("restore that brings back {written} objects"), millis(restored), ""),
+            Row::new(format!("restore of {written} objects"), millis(restored), ""),
         ])
     }
 }

@@ -35,8 +35,8 @@ struct Measured {
 /// Rows of two figures each.
 pub async fn compare(fleet: &Fleet, other: &Subject, arguments: &Arguments) -> Result<Vec<Pair>> {
     let ours = Subject::cluster(fleet, fleet.kubeconfig()?)?;
-    let ours = measure(&ours, arguments).await.context("ours")?;
-    let measured = measure(other, arguments).await.context("the other")?;
+    let ours = measure(&ours, arguments).await.context("failed to benchmark Roadstead")?;
+    let measured = measure(other, arguments).await.context("failed to benchmark the other server")?;
     clean_up(other).await?;
     Ok(pairs(&ours, &measured, arguments))
 }
@@ -65,29 +65,24 @@ fn pairs(ours: &Measured, other: &Measured, arguments: &Arguments) -> Vec<Pair> 
     let watch = format!("write to receipt, {} watchers x {} events", arguments.watchers, arguments.events);
     vec![
         Pair::more(
-            format!("{creates}, a second of CPU"),
+            format!("{creates}, per CPU second"),
             "",
             each(|one| one.writes.per_cpu_second()),
             "3 times",
         ),
-        Pair::more("the same, a second", "", each(|one| one.writes.per_second()), ""),
+        Pair::more("the same, per second", "", each(|one| one.writes.per_second()), ""),
         Pair::less("the same, p50", "ms", percentile(|one| &one.writes.times, 0.5), ""),
         Pair::less("the same, p99", "ms", percentile(|one| &one.writes.times, 0.99), "no worse"),
-        Pair::less("memory each adds", "bytes", each(|one| one.bytes_each), ""),
+        Pair::less("memory per object", "bytes", each(|one| one.bytes_each), ""),
         Pair::less(format!("{list}, p50"), "ms", percentile(|one| &one.lists.whole, 0.5), "10 times"),
         Pair::less("the same, to the first byte", "ms", percentile(|one| &one.lists.first_byte, 0.5), ""),
         Pair::less("the same, CPU", "ms", each(|one| one.lists.cpu_seconds_each * 1000.0), ""),
         Pair::less("the same as protobuf, p50", "ms", percentile(|one| &one.lists.protobuf, 0.5), ""),
         Pair::less(format!("{watch}, p50"), "ms", percentile(|one| &one.watched.times, 0.5), ""),
         Pair::less("the same, p99", "ms", percentile(|one| &one.watched.times, 0.99), "4 times"),
+        Pair::less("the same, CPU per received event", "µs", each(|one| one.watched.cpu_micros_each), ""),
         Pair::less(
-            "the same, CPU for each event received",
-            "µs",
-            each(|one| one.watched.cpu_micros_each),
-            "",
-        ),
-        Pair::less(
-            format!("definition to the first object of its kind, p50 of {}", arguments.definitions),
+            format!("CRD creation to first custom resource, p50 of {}", arguments.definitions),
             "ms",
             percentile(|one| &one.defined.usable, 0.5),
             "",

@@ -26,5 +26,5 @@ pub fn cpu_ticks(fleet: &Fleet) -> Result<u64> {
 }
 
 fn pid(fleet: &Fleet) -> Result<i32> {
-    fleet.children("cell")?.first().copied().context("no cell runs")
+    fleet.children("cell")?.first().copied().context("no cell is running")
 }

@@ -14,7 +14,7 @@ pub fn figures(fleet: &Fleet, sources: &Path) -> Result<Vec<Row>> {
         .arg(sources.join("tests/console/first-paint.mjs"))
         .env("CONSOLE_URL", format!("https://{}", fleet.manager))
         .output()
-        .context("cannot start node")?;
+        .context("failed to start node")?;
     ensure!(measured.status.success(), "{}", String::from_utf8_lossy(&measured.stderr));
     let seen: serde_json::Value = serde_json::from_slice(&measured.stdout)?;
     let figure = |name: &str| seen[name].as_u64().with_context(|| format!("no {name} in {seen}"));
@@ -27,9 +27,13 @@ pub fn figures(fleet: &Fleet, sources: &Path) -> Result<Vec<Row>> {
             format!("{} ms", figure("first_paint_ms")?),
             "500 ms",
         ),
-        Row::new("console: sent for the first page", kib(figure("transferred_bytes")?), "150 KiB"),
         Row::new(
-            "console: all of it, plain / gzip / brotli",
+            "console: bytes transferred for the first page",
+            kib(figure("transferred_bytes")?),
+            "150 KiB",
+        ),
+        Row::new(
+            "console: total size, plain / gzip / brotli",
             format!("{} / {} / {}", kib(plain), kib(gzip), kib(brotli)),
             "250 KiB in brotli",
         ),
@@ -39,7 +43,7 @@ pub fn figures(fleet: &Fleet, sources: &Path) -> Result<Vec<Row>> {
 /// Bytes of all scripts and styles in the form that ends in `suffix`.
 fn total(folder: &Path, suffix: &str) -> Result<u64> {
     let mut bytes = 0;
-    for entry in std::fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
+    for entry in std::fs::read_dir(folder).with_context(|| format!("failed to read {}", folder.display()))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_wanted = [".js", ".css"].iter().any(|kind| name.ends_with(&format!("{kind}{suffix}")));

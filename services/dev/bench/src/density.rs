@@ -136,8 +136,8 @@ impl Density {
             if is_active && self.aged {
                 stream::iter(&clients).map(Ok).try_for_each_concurrent(AGING_AT_ONCE, age).await?;
                 for (pause, what) in [
-                    (PACKED, "the same just after 10,000 entries of each, memory each"),
-                    (HISTORY - PACKED, "the same once those have left the history, memory each"),
+                    (PACKED, "the same after 10,000 writes to each, memory each"),
+                    (HISTORY - PACKED, "the same after the history has expired, memory each"),
                 ] {
                     tokio::time::sleep(pause).await;
                     let each = on.memory("cell")?.saturating_sub(empty) / count as u64;
@@ -169,7 +169,7 @@ impl Density {
         let mut rows = vec![Row::new(&what, format!("{:.0} s", took.as_secs_f64()), "")];
         for (at, process) in ["cell", "gateway", "manager"].into_iter().enumerate() {
             let figures: Vec<String> = after.iter().map(|round| mebibytes(round[at])).collect();
-            let what = format!("{what}, the {process}'s memory: before, after once, after twice");
+            let what = format!("{what}, the {process}'s memory: before, after round 1, after round 2");
             rows.push(Row::new(what, figures.join(", "), "back within 10 %"));
         }
         let peak = on.status("cell", "VmHWM:")?;
@@ -254,7 +254,7 @@ impl Bench {
     }
 
     fn status(&self, process: &str, field: &str) -> Result<u64> {
-        subject::status(*self.fleet.children(process)?.first().context("it does not run")?, field)
+        subject::status(*self.fleet.children(process)?.first().context("the process is not running")?, field)
     }
 
     async fn cpu_ms_per_second(&self, over: Duration) -> Result<f64> {

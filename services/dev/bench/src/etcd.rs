@@ -48,7 +48,7 @@ impl Etcd {
         let started = Instant::now();
         while let Err(error) = etcd.put("ready".to_owned(), Vec::new()).await {
             if started.elapsed() > START_PATIENCE {
-                return Err(error).with_context(|| format!("{} does not answer", program.display()));
+                return Err(error).with_context(|| format!("{} does not respond", program.display()));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -76,7 +76,7 @@ impl Failover {
         while manager.cells().await?.first().is_none_or(|cell| (cell.leaders as usize) < groups) {
             ensure!(
                 began.elapsed() < PATIENCE,
-                "cell-1 does not come to lead all: {:?}",
+                "cell-1 did not become the leader of all groups: {:?}",
                 manager.cells().await?
             );
             tokio::time::sleep(RETRY).await;
@@ -87,7 +87,7 @@ impl Failover {
             write(api, Instant::now()).await?;
         }
         let config = fleet.data().join("cells/cell-1/config.json").display().to_string();
-        let cell = fleet.children(&config)?.pop().context("cell-1 does not run")?;
+        let cell = fleet.children(&config)?.pop().context("cell-1 is not running")?;
         if !returns {
             std::fs::remove_file(&config)?;
         }
@@ -96,7 +96,7 @@ impl Failover {
         let mut pauses = try_join_all(clusters.iter().map(|(api, _)| write(api, killed))).await?;
         let fate = if returns { "starts again" } else { "stays dead" };
         let what =
-            format!("kill -9 of the cell that leads {groups} groups and {fate}, to each one's next write");
+            format!("kill -9 of the cell that leads {groups} groups and {fate}, to each group's next write");
         Ok(vec![
             Row::new(format!("{what}, p50"), percentile(&mut pauses, 50), "under 1 s"),
             Row::new(format!("{what}, p99"), percentile(&mut pauses, 99), "under 3 s"),
@@ -138,7 +138,7 @@ async fn create(
 /// How long after `since` a write was acknowledged.
 async fn write(api: &ApiClient, since: Instant) -> Result<Duration> {
     while let Err(error) = api.create(CONFIG_MAPS, &json!({"metadata": {"generateName": "w-"}})).await {
-        ensure!(since.elapsed() < PATIENCE, "no write goes through: {error:#}");
+        ensure!(since.elapsed() < PATIENCE, "writes keep failing: {error:#}");
         tokio::time::sleep(RETRY).await;
     }
     Ok(since.elapsed())

@@ -160,7 +160,7 @@ pub async fn watchers(on: &Subject, namespace: &str, watchers: usize, events: us
             times.record(delay)?;
         }
     }
-    ensure!(times.len() == (watchers * events) as u64, "{} events came", times.len());
+    ensure!(times.len() == (watchers * events) as u64, "received {} events", times.len());
     let cpu_micros_each = (on.cpu_ticks()? - cpu_before) as f64 * 10_000.0 / times.len() as f64;
     Ok(Watched { times, cpu_micros_each })
 }
@@ -200,7 +200,7 @@ pub async fn definitions(on: &Subject, namespace: &str, count: usize) -> Result<
         usable.record(micros(first - started))?;
         shown.record(micros(discovery.max(openapi) - started))?;
         let (code, body) = api.call(Method::DELETE, &format!("{DEFINITIONS}/benches.{group}"), None).await?;
-        ensure!(code == 200, "a definition cannot be deleted: {code} {body}");
+        ensure!(code == 200, "failed to delete a CRD: {code} {body}");
     }
     Ok(Defined { usable, shown })
 }

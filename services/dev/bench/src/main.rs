@@ -54,7 +54,7 @@ const SECTIONS: &[&str] = &[
 ];
 
 #[derive(Debug, Parser)]
-#[command(name = "bench", about = "Measures a fleet that it starts from a release build")]
+#[command(name = "bench", about = "Start a fleet from a release build and benchmark it")]
 struct Arguments {
     /// The binary to measure
     #[arg(long)]
@@ -126,7 +126,7 @@ impl Arguments {
 /// A figure over nothing is none.
 fn at_least_one(text: &str) -> Result<usize, String> {
     match text.parse() {
-        Ok(0) | Err(_) => Err("a whole number from 1".to_owned()),
+        Ok(0) | Err(_) => Err("expected an integer of at least 1".to_owned()),
         Ok(count) => Ok(count),
     }
 }
@@ -218,7 +218,7 @@ fn main() -> Result<()> {
     match measured.missing.is_empty() {
         true => Ok(()),
         false => bail!(
-            "not measured: {}",
+            "failed to measure: {}",
             measured.missing.iter().map(|one| format!("{one:#}")).collect::<Vec<_>>().join("; ")
         ),
     }

@@ -63,7 +63,7 @@ impl Node {
     }
 
     async fn idle(&self, fleet: &Fleet) -> Result<[Row; 2]> {
-        let agent = *fleet.children("node")?.first().context("no process of the node")?;
+        let agent = *fleet.children("node")?.first().context("the node process is not running")?;
         tokio::time::sleep(SETTLE).await;
         let before = cpu_ticks(agent)?;
         tokio::time::sleep(Duration::from_secs(self.node_idle as u64)).await;
@@ -79,7 +79,7 @@ impl Node {
                 "under 60 MiB",
             ),
             Row::new(
-                format!("the same, of a core over {} s", self.node_idle),
+                format!("the same, CPU over {} s", self.node_idle),
                 format!("{percent:.2} %"),
                 "under 1 %",
             ),
@@ -99,7 +99,7 @@ impl Node {
             .await?;
         let token = token["status"]["token"].as_str().context("no token")?;
         let pod = api.get(&format!("{PODS}/steady-0")).await?;
-        let node = pod["status"]["hostIP"].as_str().context("no address of the node")?;
+        let node = pod["status"]["hostIP"].as_str().context("the pod has no hostIP")?;
         let config = fleet.kubeconfig()?;
         let ways = [
             (

@@ -37,7 +37,7 @@ pub async fn one_and_three(fleet: &Fleet, clusters: usize, writes: usize) -> Res
             created.record(micros(started.elapsed()))?;
             last = Some(api);
         }
-        let api = last.context("no cluster was made")?;
+        let api = last.context("no cluster was created")?;
         let (one, many, rate) = write(&api, writes).await?;
         let aim = if replicas == 3 { "p50 under 100 ms" } else { "under 50 ms" };
         let what = format!("create to usable kubeconfig, {replicas} replicas, {clusters} clusters");
@@ -97,7 +97,7 @@ pub async fn kill(fleet: &Fleet, rounds: usize) -> Result<Vec<Row>> {
     let mut pauses = Histogram::<u64>::new(3)?;
     for round in 0..rounds {
         let cells = fleet.children("cell")?;
-        let cell = *cells.get(round % cells.len()).context("no cell runs")?;
+        let cell = *cells.get(round % cells.len()).context("no cell is running")?;
         let killed = Instant::now();
         // In `dev` alone: the cell is a child of a fleet that this program started.
         std::process::Command::new("kill").args(["-9", &cell.to_string()]).status()?;

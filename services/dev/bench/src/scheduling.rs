@@ -119,10 +119,10 @@ impl Workload {
             Workload::AntiAffinity => ("required anti-affinity", "1000/s"),
             Workload::Affinity => ("required affinity", "1000/s"),
             Workload::Spreading => ("topology spreading", "1000/s"),
-            Workload::Preemption => ("beside pods that preempt", "1600/s"),
-            Workload::Unschedulable => ("beside pods that fit nowhere", "1400/s"),
-            Workload::MixedChurn => ("beside mixed churn", "2650/s"),
-            Workload::Displacement => ("each takes another's place", ""),
+            Workload::Preemption => ("with concurrent preemption", "1600/s"),
+            Workload::Unschedulable => ("with unschedulable pods", "1400/s"),
+            Workload::MixedChurn => ("with mixed churn", "2650/s"),
+            Workload::Displacement => ("every pod preempts another", ""),
         }
     }
 
@@ -236,7 +236,7 @@ async fn follow(mut events: reqwest::Response, count: usize, bound: UnboundedSen
         rest.extend_from_slice(&chunk);
         let Some(end) = rest.iter().rposition(|byte| *byte == b'\n') else { continue };
         for event in serde_json::Deserializer::from_slice(&rest[..end]).into_iter::<Event>() {
-            let Pod { metadata, spec } = event.context("the watch sent what is no pod")?.object;
+            let Pod { metadata, spec } = event.context("the watch sent an object that is not a pod")?.object;
             if spec.node_name.is_some() && seen.insert(metadata.name.clone()) {
                 bound.unbounded_send(metadata.name)?;
             }

@@ -75,7 +75,7 @@ pub async fn watchers(fleet: &Fleet, watchers: usize, events: usize) -> Result<V
             millis(found.times.value_at_quantile(0.99)),
             "a quarter of kube-apiserver's",
         ),
-        Row::new("the same, CPU for each event received", format!("{:.0} µs", found.cpu_micros_each), ""),
+        Row::new("the same, CPU per received event", format!("{:.0} µs", found.cpu_micros_each), ""),
     ])
 }
 
@@ -85,13 +85,13 @@ pub async fn definitions(fleet: &Fleet, count: usize) -> Result<Vec<Row>> {
     let found = load::definitions(&subject, "default", count).await?;
     Ok(vec![
         Row::new(
-            format!("definition to the first object of its kind, p50 of {count}"),
+            format!("CRD creation to first custom resource, p50 of {count}"),
             millis(found.usable.value_at_quantile(0.5)),
             "under 100 ms",
         ),
         Row::new("the same, p99", millis(found.usable.value_at_quantile(0.99)), "under 100 ms"),
         Row::new(
-            "definition to its place in discovery and OpenAPI, p99",
+            "CRD creation to publication in discovery and OpenAPI, p99",
             millis(found.shown.value_at_quantile(0.99)),
             "under 100 ms",
         ),
@@ -151,7 +151,7 @@ pub async fn large_lists(fleet: &Fleet) -> Result<Vec<Row>> {
             while let Some(chunk) = answer.chunk().await? {
                 bytes += chunk.len();
             }
-            ensure!(bytes > SECRETS * 1_000_000, "{bytes} bytes came");
+            ensure!(bytes > SECRETS * 1_000_000, "received only {bytes} bytes");
             Ok(())
         }
     });
@@ -159,7 +159,7 @@ pub async fn large_lists(fleet: &Fleet) -> Result<Vec<Row>> {
     let grown = peak_bytes(fleet)?.saturating_sub(before);
     Ok(vec![Row::new(
         format!(
-            "memory that {LISTS} lists of {SECRETS} x 1 MB Secrets at once add ({:.0} s)",
+            "memory added by {LISTS} concurrent lists of {SECRETS} x 1 MB Secrets ({:.0} s)",
             started.elapsed().as_secs_f64()
         ),
         format!("{:.0} MB", grown as f64 / 1e6),

@@ -59,7 +59,7 @@ impl Services {
                 "under 2 s",
             ),
             Row::new(
-                "among them, endpoint flip to rule in force, p50 / p99",
+                "the same, endpoint change to applied rule, p50 / p99",
                 format!("{p50:.1} / {p99:.1} ms"),
                 "p99 under 20 ms",
             ),
@@ -79,7 +79,7 @@ impl Services {
         }
         let (direct, proxied) = (percentile_us(&mut direct, 50), percentile_us(&mut proxied, 50));
         let what =
-            format!("first packet to a Service among {count}, p50 above a direct one's {direct:.1} µs");
+            format!("first packet to one of {count} Services, p50 overhead over a direct {direct:.1} µs");
         Ok(Row::new(what, format!("{:.1} µs", proxied - direct), "under 15 µs"))
     }
 }

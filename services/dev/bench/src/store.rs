@@ -86,7 +86,7 @@ impl Store {
                 ours.per_cpu_second / theirs.per_cpu_second
             );
             rows.push(Row::new(format!("{what}, etcd, over gRPC"), show(&theirs), ""));
-            rows.push(Row::new(format!("{what}, ours to etcd's"), ratios, "1×, 2× per CPU-s"));
+            rows.push(Row::new(format!("{what}, ratio to etcd"), ratios, "1×, 2× per CPU-s"));
         }
         Ok(rows)
     }
@@ -107,7 +107,7 @@ impl Store {
                 rows.push(Row::new(
                     format!("puts of 1 KiB, {what}, {groups} groups"),
                     figure,
-                    "within 20 %, log's fsyncs flat",
+                    "within 20 %, constant log fsyncs",
                 ));
             }
         }
@@ -128,7 +128,7 @@ impl Store {
             async move { api.create(PODS, &load::pod(number)).await.map(drop) }
         };
         Load { puts: count, in_flight: IN_FLIGHT, offered: None }.run(std::process::id(), create).await?;
-        let cell = *fleet.children("cell")?.first().context("no cell runs")?;
+        let cell = *fleet.children("cell")?.first().context("no cell is running")?;
         let (api, killed) = (ApiClient::new(&config)?, Instant::now());
         kill(Pid::from_raw(cell), Signal::SIGKILL)?;
         until(async || api.create(MAPS, &json!({"metadata": {"generateName": "after-"}})).await).await?;

@@ -58,6 +58,6 @@ pub fn cpu_ticks(pid: i32) -> Result<u64> {
 pub fn status(pid: i32, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with(field)).context("no such field")?;
-    let kib: u64 = line.split_whitespace().nth(1).context("no figure")?.parse()?;
+    let kib: u64 = line.split_whitespace().nth(1).context("the field has no value")?.parse()?;
     Ok(kib * 1024)
 }

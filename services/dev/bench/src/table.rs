@@ -43,12 +43,12 @@ impl Pair {
 
 pub fn print(rows: &[Row]) {
     let cells = rows.iter().map(|row| [row.what.clone(), row.figure.clone(), row.aim.clone()]);
-    print_cells(["measured", "figure", "aim"], &cells.collect::<Vec<_>>());
+    print_cells(["measurement", "result", "target"], &cells.collect::<Vec<_>>());
 }
 
 pub fn print_pairs(pairs: &[Pair]) {
     let cells: Vec<_> = pairs.iter().map(Pair::cells).collect();
-    print_cells(["measured", "Roadstead", "the other", "times better", "aim"], &cells);
+    print_cells(["measurement", "Roadstead", "other server", "times better", "target"], &cells);
 }
 
 /// What is measured on the left, figures under one another's ends.

@@ -47,6 +47,6 @@ pub(crate) fn rejects<T>(name: &str, change: impl FnOnce(&mut History) -> T) {
     accepts(|_| {});
     let mut history = sound();
     change(&mut history);
-    let said = crate::check(&history).expect_err("nothing was noticed");
+    let said = crate::check(&history).expect_err("no violation was detected");
     assert!(said.contains(&format!("violated: {name}")), "{said}");
 }

@@ -30,7 +30,9 @@ pub(crate) fn check(history: &History) -> Result<(), String> {
         };
         let Some(position) = position else {
             let seen = history.committed[..floor.div_ceil(2)].last();
-            return Err(format!("{operation:?} fits nowhere after {seen:?}, which a client had seen before"));
+            return Err(format!(
+                "{operation:?} cannot be linearized after {seen:?}, which a client had already observed"
+            ));
         };
         running.insert(operation.completed, position);
     }
@@ -44,7 +46,7 @@ fn positions_of_writes(history: &History, states: &[State]) -> Result<BTreeMap<u
         // Several may have tried the same delete: it was the one that was told so, or else the first will do.
         let causes = history.operations.iter().enumerate().filter(|(_, one)| one.explains(event, before));
         let Some((number, cause)) = causes.min_by_key(|(_, one)| one.completed) else {
-            return Err(format!("{event:?} is the effect of no request that may have succeeded"));
+            return Err(format!("no request that may have succeeded explains {event:?}"));
         };
         if positions.insert(number, 2 * place + 1).is_some() {
             return Err(format!("{cause:?} took effect a second time, as {event:?}"));

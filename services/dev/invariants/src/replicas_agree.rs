@@ -8,7 +8,9 @@ pub(crate) fn check(history: &History) -> Result<(), String> {
     }
     let expected = history.states().pop().unwrap_or_default();
     match history.replicas.iter().find(|(_, state)| **state != expected) {
-        Some((replica, state)) => Err(format!("{replica} holds {state:?}, the events come to {expected:?}")),
+        Some((replica, state)) => {
+            Err(format!("{replica} holds {state:?}, but the events result in {expected:?}"))
+        }
         None => Ok(()),
     }
 }

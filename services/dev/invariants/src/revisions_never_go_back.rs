@@ -8,7 +8,7 @@ use crate::{History, Response};
 
 pub(crate) fn check(history: &History) -> Result<(), String> {
     if let Some(pair) = history.committed.windows(2).find(|pair| pair[0].revision >= pair[1].revision) {
-        return Err(format!("events follow one another as {pair:?}"));
+        return Err(format!("event revisions do not increase: {pair:?}"));
     }
     for (replica, revisions) in &history.applied {
         if let Some(pair) = revisions.windows(2).find(|pair| pair[0] > pair[1]) {

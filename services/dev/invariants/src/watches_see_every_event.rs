@@ -8,7 +8,7 @@ pub(crate) fn check(history: &History) -> Result<(), String> {
         for place in 0..received.len().max(history.committed.len()) {
             let (received, committed) = (received.get(place), history.committed.get(place));
             if received != committed {
-                return Err(format!("watcher {watcher} received {received:?} in the place of {committed:?}"));
+                return Err(format!("watcher {watcher} received {received:?} instead of {committed:?}"));
             }
         }
     }

@@ -37,7 +37,7 @@ pub fn is_available() -> bool {
 pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !is_so() {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting until: {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -163,13 +163,13 @@ impl Host {
     pub fn expect(&self, to: &str, expected: &str) {
         let answer = self.ask(to, if expected == "dropped" { SILENCE } else { PATIENCE });
         let fits = answer == expected || answer.starts_with(&format!("{expected} "));
-        assert!(fits, "{to}: {answer:?}, not {expected:?}");
+        assert!(fits, "{to}: got {answer:?}, expected {expected:?}");
     }
 
     /// Asks until the answer begins with `expected`.
     #[track_caller]
     pub fn expect_soon(&self, to: &str, expected: &str) {
-        until(&format!("{to} answers {expected:?}"), || self.ask(to, SILENCE).starts_with(expected));
+        until(&format!("{to} responds with {expected:?}"), || self.ask(to, SILENCE).starts_with(expected));
     }
 }
 

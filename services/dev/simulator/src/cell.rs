@@ -110,7 +110,7 @@ impl Machine {
 
     /// Ends the process, which is started again after a while.
     pub fn end(&mut self, how: Mishap) {
-        tracing::info!(cell = self.number, ?how, "ends");
+        tracing::info!(cell = self.number, ?how, "process terminated");
         self.disk.set_ended(Some(how));
         if let Some(Process { tasks, runtime, cell }) = self.process.take() {
             let _entered = runtime.enter();
@@ -129,14 +129,14 @@ impl Machine {
     }
 
     fn boot(&mut self) {
-        tracing::info!("boots");
+        tracing::info!("booting");
         store_raft::blocking::run_inline(disk_latency);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .on_thread_start(|| panic!("the store started a thread; it has to use `blocking::spawn`"))
             .build()
-            .expect("a runtime without I/O needs nothing");
+            .expect("building a runtime without I/O cannot fail");
         let tasks = LocalSet::new();
         match tasks.block_on(&runtime, self.open()) {
             Ok(cell) => self.process = Some(Process { tasks, runtime, cell }),
@@ -146,10 +146,10 @@ impl Machine {
             Err(error) => {
                 assert!(
                     self.world.may_be_damaged(self.number),
-                    "violated: what was synced stays readable: cell {} cannot start: {error:?}",
+                    "violated: synced data stays readable: cell {} failed to start: {error:?}",
                     self.number
                 );
-                tracing::info!(?error, "its disk is replaced");
+                tracing::info!(?error, "replacing the disk");
                 self.disk.wipe();
             }
         }

@@ -122,7 +122,7 @@ pub async fn note_events(cell: Rc<Cell>, cluster: usize, group: Group) {
                     let known = cell.world.clusters[cluster].events.borrow_mut().insert(after, event);
                     assert!(
                         known.is_none_or(|known| known == event),
-                        "cluster {cluster}: violated: what is applied is final: cell {} has {event:?} for {known:?}",
+                        "cluster {cluster}: violated: applied events never change: cell {} has {event:?} instead of {known:?}",
                         cell.number
                     );
                 }
@@ -147,7 +147,7 @@ pub async fn observe(cell: Rc<Cell>, cluster: usize, group: Group) {
         if let Some(Term(term)) = *leadership.borrow_and_update()
             && history.borrow_mut().leaders.insert((term, name.clone()))
         {
-            tracing::info!(cluster, term, "leads");
+            tracing::info!(cluster, term, "became leader");
             journal::count("terms");
         }
         let replica = format!("{name}, opened at {opened_ms} ms");

@@ -120,7 +120,7 @@ impl Disk {
         let end = if name.ends_with(".segment") { inode.last_synced_write } else { inode.durable.len() };
         if end > 0 {
             let (offset, bit) = (random::below(end), 1 << random::below(8));
-            tracing::info!(name, offset, "a bit flips");
+            tracing::info!(name, offset, "flipping a bit");
             inode.durable[offset] ^= bit;
             inode.cached[offset] ^= bit;
         }
@@ -132,7 +132,7 @@ impl Device {
     fn call(&mut self) -> io::Result<()> {
         match self.planned.take() {
             Some((0, Mishap::Error)) => {
-                tracing::info!("the disk reports an error");
+                tracing::info!("injecting a disk error");
                 return Err(io::Error::other("simulated I/O error"));
             }
             Some((0, mishap)) => self.ended = self.ended.or(Some(mishap)),

@@ -26,7 +26,7 @@ use clap::Parser;
 use tracing_subscriber::filter::Targets;
 
 #[derive(Debug, Parser)]
-#[command(about = "Runs the store through the faults that a seed decides, and checks its invariants")]
+#[command(about = "Run the store under faults determined by a seed, and check its invariants")]
 struct Arguments {
     /// The seed to run, or the first of several
     #[arg(long, default_value_t = 0)]
@@ -55,7 +55,7 @@ fn run_one(Arguments { seed, trace, lying_disks, .. }: Arguments) -> Result<bool
     let report = move |why: String| {
         let flag = if lying_disks { " --lying-disks" } else { "" };
         println!("seed {seed} FAILED at {} ms: {why}", journal::now_ms());
-        println!("  again: cargo run -p dev-simulator -- --seed {seed}{flag} --trace info");
+        println!("  reproduce: cargo run -p dev-simulator -- --seed {seed}{flag} --trace info");
     };
     // A runtime would swallow the panic of a task, and with it the assertions of openraft.
     std::panic::set_hook(Box::new(move |panic| {
@@ -80,7 +80,7 @@ fn run_many(arguments: &Arguments) -> Result<bool> {
         // This very program, even if it is rebuilt during a long run.
         let mut command = Command::new("/proc/self/exe");
         command.args(["--seed", &seed.to_string()]).args(arguments.lying_disks.then_some("--lying-disks"));
-        if !command.status().with_context(|| format!("cannot start seed {seed}"))?.success() {
+        if !command.status().with_context(|| format!("failed to start seed {seed}"))?.success() {
             failed.push(seed);
         }
     }

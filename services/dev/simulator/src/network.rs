@@ -138,7 +138,7 @@ pub struct Endpoint {
 
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Endpoint({})", cell_id(self.cell))
+        write!(f, "SimulatedTransport({})", cell_id(self.cell))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{clients, journal, random};
 pub async fn keep_replica(cell: Rc<Cell>, cluster: usize) {
     while cell.is_alive() {
         if let Err(error) = reconcile(&cell, cluster).await {
-            tracing::debug!(cluster, "not reconciled: {error:#}");
+            tracing::debug!(cluster, "failed to reconcile: {error:#}");
         }
         tokio::time::sleep(random::millis(50..250)).await;
     }
@@ -91,10 +91,10 @@ async fn replica(cell: &Cell, cluster: usize, wanted: &Placement) -> Result<Grou
     };
     assert!(
         !held || !cell.is_alive() || cell.world.may_be_damaged(cell.number),
-        "violated: what was synced stays readable: cell {} lost its replica of cluster {cluster}: {why}",
+        "violated: synced data stays readable: cell {} lost its replica of cluster {cluster}: {why}",
         cell.number
     );
-    tracing::debug!(cluster, why, "joins");
+    tracing::debug!(cluster, why, "joining");
     cell.groups.borrow_mut().remove(&cluster);
     let mut peers = ids(&[&wanted.staying[..], &wanted.leaving].concat());
     peers.retain(|peer| *peer != cell_id(cell.number));

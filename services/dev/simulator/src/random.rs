@@ -61,7 +61,7 @@ fn next(state: &AtomicU64) -> u64 {
 ///
 /// # Safety
 /// `buffer` must be valid for writing `length` bytes.
-#[allow(unsafe_code, reason = "a C symbol; this program is no library and never ships")]
+#[allow(unsafe_code, reason = "overrides a C symbol; this program is not a library and is never shipped")]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     for offset in 0..length {

@@ -43,7 +43,7 @@ impl Simulation {
         for (number, cluster) in world.clusters.iter().enumerate() {
             self.ask_every_replica(number, |_| Request::List)?;
             cluster.placement.borrow_mut().generation += 1;
-            tracing::info!(cluster = number, cells = ?self.cells(number), "founded");
+            tracing::info!(cluster = number, cells = ?self.cells(number), "bootstrapped");
         }
         if lying_disks {
             self.machines.iter().for_each(|machine| machine.disk.lie());
@@ -82,7 +82,7 @@ impl Simulation {
     fn judge(&mut self, cluster: usize) -> Result<()> {
         let world = self.world.clone();
         let (placement, history) = (&world.clusters[cluster].placement, &world.clusters[cluster].history);
-        self.until(cluster, "its change of members ends", |_| placement.borrow().is_settled())?;
+        self.until(cluster, "its membership change completes", |_| placement.borrow().is_settled())?;
         // Without a request first, then with reads: a write would bring a replica up to date that has been forgotten.
         self.converge(cluster)?;
         self.ask_every_replica(cluster, |_| Request::List)?;
@@ -97,7 +97,7 @@ impl Simulation {
         self.step();
         let mut history = history.borrow_mut();
         for cell in self.cells(cluster) {
-            let group = self.group(cluster, cell).context("a replica is gone again")?;
+            let group = self.group(cluster, cell).context("a replica has disappeared again")?;
             history.replicas.insert(format!("cell {cell}"), clients::state(group.space()));
         }
         history.committed = world.clusters[cluster].events.take().into_values().collect();
@@ -108,19 +108,23 @@ impl Simulation {
     fn converge(&mut self, cluster: usize) -> Result<()> {
         let mut cells = self.cells(cluster);
         cells.sort_unstable();
-        self.until(cluster, "one replica leads, and all vote and have every write", |simulation| {
-            let seen = |cell: &usize| {
-                let group = simulation.group(cluster, *cell)?;
-                let members = group.membership();
-                let mut voters: Vec<usize> = members.voters.into_iter().map(cell_number).collect();
-                voters.sort_unstable();
-                (voters == cells && members.learners.is_empty() && !members.joint)
-                    .then(|| group.space().revision())
-            };
-            let groups = cells.iter().filter_map(|cell| simulation.group(cluster, *cell));
-            groups.filter(|group| group.leads_in().is_some()).count() == 1
-                && cells.iter().all(|cell| seen(cell).is_some() && seen(cell) == seen(&cells[0]))
-        })
+        self.until(
+            cluster,
+            "there is one leader, and all replicas are voters and have every write",
+            |simulation| {
+                let seen = |cell: &usize| {
+                    let group = simulation.group(cluster, *cell)?;
+                    let members = group.membership();
+                    let mut voters: Vec<usize> = members.voters.into_iter().map(cell_number).collect();
+                    voters.sort_unstable();
+                    (voters == cells && members.learners.is_empty() && !members.joint)
+                        .then(|| group.space().revision())
+                };
+                let groups = cells.iter().filter_map(|cell| simulation.group(cluster, *cell));
+                groups.filter(|group| group.leads_in().is_some()).count() == 1
+                    && cells.iter().all(|cell| seen(cell).is_some() && seen(cell) == seen(&cells[0]))
+            },
+        )
     }
 
     /// Asks each replica again and again until it has succeeded.
@@ -129,7 +133,7 @@ impl Simulation {
         let history = &world.clusters[cluster].history;
         for cell in self.cells(cluster) {
             let mut asked: Option<(usize, AbortHandle)> = None;
-            let what = format!("cell {cell} answers {:?}", request(&history.borrow()));
+            let what = format!("cell {cell} responds to {:?}", request(&history.borrow()));
             self.until(cluster, &what, |simulation| {
                 if asked.is_none() {
                     asked = simulation.ask(cluster, cell, request);
@@ -179,7 +183,7 @@ impl Simulation {
         while !holds(self) {
             if now_ms() > deadline_ms {
                 bail!(
-                    "cluster {cluster}: violated: a healed cluster recovers: waited in vain until {what}{}",
+                    "cluster {cluster}: violated: a healed cluster recovers: timed out waiting until {what}{}",
                     self.describe(cluster)
                 );
             }

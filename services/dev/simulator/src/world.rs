@@ -129,7 +129,10 @@ impl Vault for Kms {
             (first @ [version, key @ ..], second) if first == second => {
                 Ok(Unwrapped { key: key.to_vec(), stale: *version != self.version.load(Ordering::Relaxed) })
             }
-            _ => Err(io::Error::new(io::ErrorKind::PermissionDenied, "no key of this provider wrapped it")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "the key was not wrapped by this key provider",
+            )),
         }
     }
 }

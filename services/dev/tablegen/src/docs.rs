@@ -53,8 +53,8 @@ pub fn text(joined: &Joined) -> Result<(String, usize)> {
 
 pub fn compress(text: &str) -> Result<Vec<u8>> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-    encoder.write_all(text.as_bytes()).context("compressing descriptions")?;
-    encoder.finish().context("compressing descriptions")
+    encoder.write_all(text.as_bytes()).context("failed to compress descriptions")?;
+    encoder.finish().context("failed to compress descriptions")
 }
 
 fn escape(text: &str) -> String {
@@ -63,16 +63,16 @@ fn escape(text: &str) -> String {
 
 /// `src/v1_36` of the crate, wherever cargo keeps it.
 fn source() -> Result<PathBuf> {
-    let metadata = cargo_metadata::MetadataCommand::new().exec().context("asking cargo for packages")?;
+    let metadata = cargo_metadata::MetadataCommand::new().exec().context("failed to run cargo metadata")?;
     let package = metadata.packages.iter().find(|package| package.name.as_str() == "k8s-openapi");
     let package = package.context("k8s-openapi is not in the lock file")?;
-    let root = package.manifest_path.parent().context("a manifest without a folder")?;
+    let root = package.manifest_path.parent().context("the manifest path has no parent directory")?;
     Ok(root.join("src/v1_36").into())
 }
 
 fn walk(dir: &Path, docs: &mut BTreeMap<String, Doc>) -> Result<()> {
-    for entry in std::fs::read_dir(dir).with_context(|| format!("reading {}", dir.display()))? {
-        let path = entry.with_context(|| format!("reading {}", dir.display()))?.path();
+    for entry in std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))? {
+        let path = entry.with_context(|| format!("failed to read {}", dir.display()))?.path();
         if path.is_dir() {
             walk(&path, docs)?;
         } else {

@@ -104,8 +104,8 @@ fn said(message: &str, typ: &str) -> String {
 
 fn walk(dir: &Path, source: &mut Source) -> Result<()> {
     let mut files: Vec<PathBuf> = Vec::new();
-    for entry in std::fs::read_dir(dir).with_context(|| format!("reading {}", dir.display()))? {
-        let path = entry.with_context(|| format!("reading {}", dir.display()))?.path();
+    for entry in std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))? {
+        let path = entry.with_context(|| format!("failed to read {}", dir.display()))?.path();
         if path.is_dir() {
             walk(&path, source)?;
         } else if path.extension().is_some_and(|ending| ending == "go") {

@@ -37,9 +37,9 @@ pub fn read(root: &Path) -> Result<Protos> {
 }
 
 fn walk(dir: &Path, all: &mut Protos) -> Result<()> {
-    let entries = std::fs::read_dir(dir).with_context(|| format!("reading {}", dir.display()))?;
+    let entries = std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     for entry in entries {
-        let path = entry.with_context(|| format!("reading {}", dir.display()))?.path();
+        let path = entry.with_context(|| format!("failed to read {}", dir.display()))?.path();
         if path.is_dir() {
             walk(&path, all)?;
         } else if path.file_name().is_some_and(|name| name == "generated.proto") {

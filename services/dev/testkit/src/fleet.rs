@@ -122,7 +122,7 @@ impl Fleet {
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
         let mut child =
-            process::start(command).with_context(|| format!("cannot start {}", self.binary.display()))?;
+            process::start(command).with_context(|| format!("failed to start {}", self.binary.display()))?;
         let stdout = child.stdout.take().ok_or_else(|| anyhow!("no output"))?;
         self.child = Some(child);
         let (lines, said) = mpsc::channel();
@@ -149,14 +149,14 @@ impl Fleet {
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {
                     bail!(
-                        "not ready within {READY_TIMEOUT:?}; it said:\n{}\n{}",
+                        "not ready within {READY_TIMEOUT:?}; output:\n{}\n{}",
                         self.said.join("\n"),
                         self.logs()
                     )
                 }
                 Err(mpsc::RecvTimeoutError::Disconnected) => {
                     let status = self.child.take().map(|mut child| child.wait());
-                    bail!("`up` ended ({status:?}); it said:\n{}\n{}", self.said.join("\n"), self.logs())
+                    bail!("`up` exited ({status:?}); output:\n{}\n{}", self.said.join("\n"), self.logs())
                 }
             }
         }
@@ -233,7 +233,7 @@ impl Fleet {
     }
 
     pub fn pid(&self) -> Result<Pid> {
-        let child = self.child.as_ref().ok_or_else(|| anyhow!("the fleet does not run"))?;
+        let child = self.child.as_ref().ok_or_else(|| anyhow!("the fleet is not running"))?;
         Ok(Pid::from_raw(i32::try_from(child.id())?))
     }
 
@@ -247,7 +247,7 @@ impl Fleet {
                 if status.success() {
                     return Ok(());
                 }
-                bail!("`up` ended with {status}");
+                bail!("`up` exited with {status}");
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -312,7 +312,7 @@ impl Drop for Fleet {
 /// The build's own folder may be closed to everybody but its owner.
 pub fn copy_for_others(binary: &Path, folder: &Path) -> Result<PathBuf> {
     let copy = folder.join("roadstead");
-    std::fs::copy(binary, &copy).with_context(|| format!("cannot copy {}", binary.display()))?;
+    std::fs::copy(binary, &copy).with_context(|| format!("failed to copy {}", binary.display()))?;
     Ok(copy)
 }
 
@@ -341,7 +341,8 @@ pub fn free_port() -> Result<SocketAddr> {
 /// `target/debug/deps/some_test-…` → `target/debug/roadstead`
 fn beside_this_test() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let folder = test.parent().and_then(Path::parent).ok_or_else(|| anyhow!("no target folder"))?;
+    let folder =
+        test.parent().and_then(Path::parent).ok_or_else(|| anyhow!("failed to find the target directory"))?;
     let binary = folder.join("roadstead");
     if !binary.exists() {
         bail!("{} is missing; run `cargo xtask test`, or `cargo build` first", binary.display());

@@ -83,7 +83,7 @@ impl Kubectl {
             }
             if Instant::now() > deadline {
                 bail!(
-                    "`kubectl {words}` never showed {wanted:?} within {patience:?}; last:\n{}{}",
+                    "`kubectl {words}` did not print {wanted:?} within {patience:?}; last output:\n{}{}",
                     ran.stdout,
                     ran.stderr
                 );

@@ -116,7 +116,7 @@ fn first_process(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
         _ => {
             let _ = holder.kill();
             let _ = holder.wait();
-            bail!("the second machine does not start")
+            bail!("failed to start the second machine")
         }
     }
 }

@@ -32,7 +32,7 @@ impl Postgres {
         let programs = programs()?;
         // The server refuses to run as root.
         let user = match crate::is_root() {
-            true => Some(User::from_name("postgres")?.context("there is no user postgres")?),
+            true => Some(User::from_name("postgres")?.context("the user postgres does not exist")?),
             false => None,
         };
         let dir = tempfile::Builder::new().prefix("roadstead-postgres-").tempdir()?;
@@ -46,7 +46,7 @@ impl Postgres {
             .arg(&data)
             .current_dir(dir.path())
             .output()
-            .context("cannot start initdb")?;
+            .context("failed to start initdb")?;
         if !made.status.success() {
             bail!("initdb: {}", String::from_utf8_lossy(&made.stderr));
         }
@@ -68,7 +68,7 @@ impl Postgres {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        let child = crate::start(server).context("cannot start postgres")?;
+        let child = crate::start(server).context("failed to start postgres")?;
         let mut postgres = Postgres { child, dir, port, programs, user, databases: 0 };
         postgres.wait_until_ready()?;
         Ok(postgres)
@@ -98,7 +98,7 @@ impl Postgres {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait()? {
-                bail!("postgres ended with {status}\n{}", self.log());
+                bail!("postgres exited with {status}\n{}", self.log());
             }
             let port = self.port.to_string();
             let asked = self.program("pg_isready").args(["-q", "-h", "127.0.0.1", "-p", &port]).status()?;

@@ -55,7 +55,7 @@ pub fn start(command: Command) -> io::Result<Child> {
         });
         tell
     });
-    let gone = || io::Error::other("the thread that starts processes is gone");
+    let gone = || io::Error::other("the thread that spawns processes has exited");
     let (tell, answer) = mpsc::channel();
     starter.send((command, tell)).map_err(|_| gone())?;
     answer.recv().map_err(|_| gone())?
@@ -88,13 +88,13 @@ mod tests {
     fn wait_until_gone(pid: i32) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while !is_gone(pid) {
-            assert!(Instant::now() < deadline, "{pid} still runs");
+            assert!(Instant::now() < deadline, "{pid} is still running");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
     #[test]
-    #[allow(clippy::zombie_processes, reason = "the inner child is waited for by nobody: that is the point")]
+    #[allow(clippy::zombie_processes, reason = "the test deliberately never waits for the inner child")]
     fn a_bound_child_ends_with_a_process_that_is_killed_but_not_with_a_thread() {
         if std::env::var_os(INSIDE).is_some() {
             let mut sleep = bound("sleep", Signal::SIGKILL);
@@ -114,12 +114,12 @@ mod tests {
         let pid: i32 = lines
             .map_while(Result::ok)
             .find_map(|line| line.strip_prefix("child ")?.parse().ok())
-            .expect("it says whom it started");
+            .expect("the inner process prints its child's PID");
         // Its thread is gone by now, and some time passes.
         std::thread::sleep(Duration::from_millis(200));
         assert!(!is_gone(pid), "the child ended with the thread");
         kill(Pid::from_raw(i32::try_from(parent.id()).expect("a pid")), Signal::SIGKILL).expect("killed");
-        parent.wait().expect("gone");
+        parent.wait().expect("the parent exits");
         wait_until_gone(pid);
     }
 }

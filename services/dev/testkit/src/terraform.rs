@@ -65,7 +65,7 @@ impl Terraform {
             return Ok(PathBuf::from(path));
         }
         let test = std::env::current_exe()?;
-        let folder = test.parent().and_then(Path::parent).context("no target folder")?;
+        let folder = test.parent().and_then(Path::parent).context("failed to find the target directory")?;
         Ok(folder.join("terraform-provider-roadstead"))
     }
 
@@ -111,7 +111,7 @@ impl Terraform {
         let output = self
             .given(limited, words)
             .output()
-            .with_context(|| format!("cannot start {}", self.binary.display()))?;
+            .with_context(|| format!("failed to start {}", self.binary.display()))?;
         Ok(Ran {
             success: output.status.success(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -131,7 +131,7 @@ impl Terraform {
     /// What a run that must fail complained about, as one line without the frame around it.
     pub fn complaint(&self, words: &[&str]) -> Result<String> {
         let ran = self.run(words)?;
-        ensure!(!ran.success, "`terraform {}` went well:\n{}", words.join(" "), ran.stdout);
+        ensure!(!ran.success, "`terraform {}` succeeded unexpectedly:\n{}", words.join(" "), ran.stdout);
         let words: Vec<&str> =
             ran.stderr.split_whitespace().filter(|word| !["╷", "│", "╵"].contains(word)).collect();
         Ok(words.join(" "))

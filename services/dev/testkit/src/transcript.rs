@@ -116,7 +116,7 @@ impl Transcript {
         commands
             .zip(found)
             .filter(|(entry, found)| entry.answers[at] != **found)
-            .map(|(entry, found)| format!("{}\nwanted:\n{}found:\n{found}", entry.said, entry.answers[at]))
+            .map(|(entry, found)| format!("{}\nexpected:\n{}actual:\n{found}", entry.said, entry.answers[at]))
             .collect()
     }
 
@@ -266,7 +266,7 @@ $ third
     fn each_version_has_answers_of_its_own() {
         let of_b = answers(["same\n\n[exit 1]\n", "other\n", ""]);
         assert_eq!(script().differences("b", &of_b), [""; 0]);
-        assert_eq!(script().differences("a", &of_b), ["$ second\nwanted:\none\nfound:\nother\n"]);
+        assert_eq!(script().differences("a", &of_b), ["$ second\nexpected:\none\nactual:\nother\n"]);
         let mut script = script();
         script.record("a", &of_b);
         assert!(script.to_string().contains("$ second\n[a b]\nother\n[c]\none\n"), "{script}");

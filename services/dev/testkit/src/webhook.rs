@@ -36,7 +36,7 @@ impl WebhookServer {
             ..Profile::default()
         })?;
         let config = base_net::tls::server(&identity, None, &["http/1.1"])?;
-        let listener = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
+        let listener = TcpListener::bind(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let server = WebhookServer {
             address: listener.local_addr()?,
             ca_base64: base64::engine::general_purpose::STANDARD.encode(ca.cert_pem()),
@@ -72,7 +72,7 @@ fn serve(
         if tls.read_line(&mut line)? == 0 {
             return Ok(());
         }
-        let target = line.split(' ').nth(1).ok_or_else(|| anyhow!("no request: {line:?}"))?;
+        let target = line.split(' ').nth(1).ok_or_else(|| anyhow!("invalid request line: {line:?}"))?;
         let path = target.split('?').next().unwrap_or_default().to_owned();
         let mut length = 0;
         loop {

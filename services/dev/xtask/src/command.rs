@@ -14,9 +14,9 @@ pub fn cargo() -> Command {
 pub fn run(command: &mut Command) -> Result<()> {
     let shown = show(command);
     eprintln!("xtask: {shown}");
-    let status = command.status().with_context(|| format!("cannot start `{shown}`"))?;
+    let status = command.status().with_context(|| format!("failed to start `{shown}`"))?;
     if !status.success() {
-        bail!("`{shown}` ended with {status}");
+        bail!("`{shown}` exited with {status}");
     }
     Ok(())
 }
@@ -24,7 +24,7 @@ pub fn run(command: &mut Command) -> Result<()> {
 /// Becomes the program, so that Ctrl-C and exit codes are its own. Returns only if that fails.
 pub fn replace_self(command: &mut Command) -> anyhow::Error {
     let shown = show(command);
-    anyhow!(command.exec()).context(format!("cannot start `{shown}`"))
+    anyhow!(command.exec()).context(format!("failed to start `{shown}`"))
 }
 
 fn show(command: &Command) -> String {

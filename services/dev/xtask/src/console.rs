@@ -50,8 +50,9 @@ impl Node {
             return Ok(own);
         }
         let found = if own.version.is_empty() { "no Node" } else { own.version.as_str() };
-        eprintln!("xtask: {found} on this machine, 20.19 is needed; taking one from PyPI");
-        let folder = python::tool(target, "node", NODE_PINS).context("or install Node 20.19")?;
+        eprintln!("xtask: found {found}, but Node.js 20.19 is required; installing it from PyPI");
+        let folder = python::tool(target, "node", NODE_PINS)
+            .context("failed to install Node.js from PyPI; install Node.js 20.19 manually")?;
         let version = version(Some(&folder))?;
         Ok(Node { folder: Some(folder), version })
     }
@@ -77,7 +78,7 @@ fn version(folder: Option<&Path>) -> Result<String> {
     let output = Command::new(&program)
         .arg("--version")
         .output()
-        .with_context(|| format!("cannot start {}", program.display()))?;
+        .with_context(|| format!("failed to start {}", program.display()))?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
@@ -99,7 +100,8 @@ pub fn build(root: &Path, target: &Path) -> Result<Node> {
     }
     install(&node, &web)?;
     run(node.command("npm").args(["run", "--silent", "build"]).current_dir(&web))?;
-    std::fs::write(&stamp_file, stamp).with_context(|| format!("cannot write {}", stamp_file.display()))?;
+    std::fs::write(&stamp_file, stamp)
+        .with_context(|| format!("failed to write {}", stamp_file.display()))?;
     Ok(node)
 }
 
@@ -119,7 +121,7 @@ pub fn install_tests(root: &Path, node: &Node) -> Result<()> {
 fn install(node: &Node, folder: &Path) -> Result<()> {
     let lock = folder.join("package-lock.json");
     let mut hasher = DefaultHasher::new();
-    hasher.write(&std::fs::read(&lock).with_context(|| format!("cannot read {}", lock.display()))?);
+    hasher.write(&std::fs::read(&lock).with_context(|| format!("failed to read {}", lock.display()))?);
     let stamp = format!("{:016x} {}\n", hasher.finish(), node.version);
     let stamp_file = folder.join("node_modules/.stamp");
     if std::fs::read_to_string(&stamp_file).is_ok_and(|text| text == stamp) {
@@ -128,9 +130,9 @@ fn install(node: &Node, folder: &Path) -> Result<()> {
     let mut npm = node.command("npm");
     npm.args(["ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error"]).current_dir(folder);
     run(&mut npm).with_context(|| {
-        format!("cannot install the packages of {}; is the npm registry reachable?", folder.display())
+        format!("failed to install the packages of {}; is the npm registry reachable?", folder.display())
     })?;
-    std::fs::write(&stamp_file, stamp).with_context(|| format!("cannot write {}", stamp_file.display()))
+    std::fs::write(&stamp_file, stamp).with_context(|| format!("failed to write {}", stamp_file.display()))
 }
 
 /// A digest of every file's name and bytes below `folder`, except in `without`.
@@ -141,7 +143,7 @@ fn digest(folder: &Path, without: &[&str]) -> Result<u64> {
     let mut hasher = DefaultHasher::new();
     for file in files {
         hasher.write(file.as_os_str().as_encoded_bytes());
-        hasher.write(&std::fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?);
+        hasher.write(&std::fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?);
     }
     Ok(hasher.finish())
 }
@@ -150,7 +152,7 @@ fn collect(folder: &Path, without: &[&str], files: &mut Vec<PathBuf>) -> Result<
     if !folder.is_dir() {
         bail!("{} is missing from the sources", folder.display());
     }
-    for entry in std::fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
+    for entry in std::fs::read_dir(folder).with_context(|| format!("failed to read {}", folder.display()))? {
         let path = entry?.path();
         if path.is_file() {
             files.push(path);

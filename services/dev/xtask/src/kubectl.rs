@@ -48,14 +48,14 @@ pub fn install(target: &Path) -> Result<()> {
     if !oldest.exists()
         && let Err(error) = of_debian(&oldest)
     {
-        eprintln!("xtask: going on without kubectl 1.20: {error:#}");
+        eprintln!("xtask: continuing without kubectl 1.20: {error:#}");
     }
     Ok(())
 }
 
 fn of_debian(program: &Path) -> Result<()> {
     let folder = program.with_file_name("debian");
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    std::fs::create_dir_all(&folder).with_context(|| format!("failed to create {}", folder.display()))?;
     let download = || {
         run(Command::new("apt-get").args(["download", "-q", "kubernetes-client=1.20.*"]).current_dir(&folder))
     };
@@ -71,5 +71,5 @@ fn of_debian(program: &Path) -> Result<()> {
     let unpacked = folder.join("usr/bin/kubectl");
     ensure!(unpacked.exists(), "{} is not in the package", unpacked.display());
     std::fs::rename(&unpacked, program)?;
-    std::fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()))
+    std::fs::remove_dir_all(&folder).with_context(|| format!("failed to remove {}", folder.display()))
 }

@@ -59,9 +59,9 @@ pub fn check() -> Result<()> {
         }
     }
     if !wrong.is_empty() {
-        bail!("arrows that go the wrong way:\n  {}", wrong.join("\n  "));
+        bail!("forbidden dependencies between planes:\n  {}", wrong.join("\n  "));
     }
-    eprintln!("xtask: layers fine: {} packages", packages.len());
+    eprintln!("xtask: layers OK: {} packages", packages.len());
     Ok(())
 }
 

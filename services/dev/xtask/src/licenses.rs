@@ -44,9 +44,9 @@ pub fn check() -> Result<()> {
         }
     }
     if !wrong.is_empty() {
-        bail!("dependencies we cannot take:\n  {}", wrong.join("\n  "));
+        bail!("dependencies that are not allowed:\n  {}", wrong.join("\n  "));
     }
-    eprintln!("xtask: licences fine: {} packages", metadata.packages.len());
+    eprintln!("xtask: licenses OK: {} packages", metadata.packages.len());
     Ok(())
 }
 

@@ -78,7 +78,7 @@ fn install(needs: &[Need]) -> Result<()> {
         return Ok(());
     }
     if !Path::new("/usr/bin/apt-get").exists() {
-        bail!("install these, this machine has no apt-get: {}", missing.join(" "));
+        bail!("apt-get is not available; install these packages manually: {}", missing.join(" "));
     }
     run(Command::new("apt-get").args(["update", "-q"]))?;
     run(Command::new("apt-get")

@@ -23,18 +23,18 @@ pub fn tool(target: &Path, name: &str, pins: &str) -> Result<PathBuf> {
     packages::install_for_python()?;
     // A half made one would be in the way, should the last try have been interrupted.
     if place.exists() {
-        std::fs::remove_dir_all(&place).with_context(|| format!("cannot remove {}", place.display()))?;
+        std::fs::remove_dir_all(&place).with_context(|| format!("failed to remove {}", place.display()))?;
     }
     run(Command::new("python3").args(["-m", "venv"]).arg(&place))
         .with_context(|| format!("{name} needs a Python with venv; install python3-venv"))?;
     let requirements = place.join("pins.txt");
     std::fs::write(&requirements, pins)
-        .with_context(|| format!("cannot write {}", requirements.display()))?;
+        .with_context(|| format!("failed to write {}", requirements.display()))?;
     run(Command::new(programs.join("pip"))
         .args(["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--requirement"])
         .arg(&requirements))
-    .with_context(|| format!("cannot install {name}; is PyPI reachable?"))?;
-    std::fs::write(&stamp, pins).with_context(|| format!("cannot write {}", stamp.display()))?;
+    .with_context(|| format!("failed to install {name}; is PyPI reachable?"))?;
+    std::fs::write(&stamp, pins).with_context(|| format!("failed to write {}", stamp.display()))?;
     Ok(programs)
 }
 

@@ -44,7 +44,7 @@ pub fn find(target: &Path) -> Result<PathBuf> {
         std::fs::write(&fresh, format!("#!{}\n{PROGRAM}", folder.join("python").display()))
             .and_then(|()| std::fs::set_permissions(&fresh, PermissionsExt::from_mode(0o755)))
             .and_then(|()| std::fs::rename(&fresh, &program))
-            .with_context(|| format!("cannot write {}", program.display()))?;
+            .with_context(|| format!("failed to write {}", program.display()))?;
     }
     Ok(program)
 }
@@ -55,7 +55,7 @@ pub fn install(root: &Path, target: &Path) -> Result<()> {
     let folder = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let data = folder("XDG_DATA_HOME")
         .or_else(|| folder("HOME").map(|home| home.join(".local/share")))
-        .context("there is no HOME to put the provider in; set XDG_DATA_HOME")?;
+        .context("cannot install the provider because HOME is not set; set XDG_DATA_HOME")?;
     let version = env!("CARGO_PKG_VERSION");
     // Terraform's own names for what this program runs on, after Go's.
     let machine = match std::env::consts::ARCH {
@@ -66,7 +66,8 @@ pub fn install(root: &Path, target: &Path) -> Result<()> {
     let place = data.join("terraform/plugins").join(SOURCE).join(version).join(format!("linux_{machine}"));
     let program = place.join(format!("terraform-provider-roadstead_v{version}"));
     let built = target.join("release/terraform-provider-roadstead");
-    let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
+    let read =
+        |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
     if program.exists() && read(&program)? == read(&built)? {
         return Ok(());
     }
@@ -85,7 +86,7 @@ pub fn install(root: &Path, target: &Path) -> Result<()> {
         }
         Ok(())
     };
-    put().with_context(|| format!("cannot put the provider into {}", place.display()))?;
+    put().with_context(|| format!("failed to install the provider in {}", place.display()))?;
     eprintln!("xtask: provider {SOURCE} {version} is in {}", place.display());
     Ok(())
 }

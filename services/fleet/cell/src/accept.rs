@@ -54,7 +54,7 @@ pub(crate) async fn run(listener: TcpListener, door: Option<Door>, shared: Arc<S
             }
             Err(error) => {
                 // Out of file descriptors, most likely; accepting in a tight loop would not help.
-                tracing::warn!(%error, "accept failed");
+                tracing::warn!(%error, "failed to accept connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -73,7 +73,8 @@ async fn dialed(stream: TcpStream, shared: &Arc<Shared>) -> std::io::Result<()> 
 }
 
 async fn take(giver: Giver, shared: &Arc<Shared>) -> std::io::Result<()> {
-    let late = std::io::Error::new(std::io::ErrorKind::TimedOut, "nothing was handed over");
+    let late =
+        std::io::Error::new(std::io::ErrorKind::TimedOut, "timed out waiting for the connection handover");
     serve(tokio::time::timeout(HANDSHAKE_TIMEOUT, giver.take()).await.map_err(|_| late)??, shared).await
 }
 
@@ -81,7 +82,7 @@ async fn serve<S>(stream: S, shared: &Arc<Shared>) -> std::io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let late = || std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake");
+    let late = || std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out");
     let acceptor = LazyConfigAcceptor::new(Acceptor::default(), stream);
     tokio::pin!(acceptor);
     let start = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.as_mut()).await {
@@ -107,7 +108,7 @@ where
         // The same whether it never was or is gone.
         let mut stream = start.io;
         stream.write_all(&UNRECOGNIZED_NAME).await?;
-        return Err(std::io::Error::other("no such cluster here"));
+        return Err(std::io::Error::other("the requested cluster is not hosted on this cell"));
     };
     let stream =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(tls)).await.map_err(|_| late())??;

@@ -76,7 +76,7 @@ pub enum Role {
 
 #[derive(Debug, thiserror::Error)]
 pub enum AssignmentError {
-    #[error("{} cannot be read or written", path.display())]
+    #[error("failed to read or write {}", path.display())]
     Io { path: PathBuf, source: std::io::Error },
 }
 
@@ -106,7 +106,8 @@ impl Assignments {
                 Err(error) => tracing::error!(
                     file = %path.display(),
                     %error,
-                    "damaged assignment: its cluster is not served; put the file back from another copy"
+                    "failed to parse assignment file; its cluster is not served until the file is \
+                     restored from another copy"
                 ),
             }
         }

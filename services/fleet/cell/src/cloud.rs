@@ -75,7 +75,7 @@ impl FromStr for ProviderConfig {
 
     fn from_str(text: &str) -> Result<ProviderConfig, String> {
         let Some((name, address)) = text.split_once('=') else {
-            return Err("it is NAME=IP:PORT, such as aws=127.0.0.1:7443".to_owned());
+            return Err("expected NAME=IP:PORT, such as aws=127.0.0.1:7443".to_owned());
         };
         let provider = ProviderConfig {
             name: name.to_owned(),
@@ -91,7 +91,7 @@ impl ProviderConfig {
     fn check(&self) -> Result<(), String> {
         if self.name.parse::<Slug>().is_err() {
             return Err(format!(
-                "the name {:?} is not 1 to 40 of a-z, 0-9 and '-', beginning with a letter",
+                "the name {:?} must be 1 to 40 characters from a-z, 0-9 and '-', and begin with a letter",
                 self.name
             ));
         }
@@ -134,7 +134,8 @@ impl Clouds {
             let remote = Remote::new(provider.address, &config.ca_pem, &config.identity())?;
             providers.push((provider.name.clone(), Arc::new(remote) as _));
         }
-        let known = config.providers.iter().map(|one| (one.name.clone(), None, "not asked yet".to_owned()));
+        let known =
+            config.providers.iter().map(|one| (one.name.clone(), None, "not contacted yet".to_owned()));
         let machine_allow_lists = config
             .providers
             .iter()
@@ -450,14 +451,14 @@ struct Door {
 impl Joining for Door {
     async fn withdraw(&self, node: &str) -> Result<(), String> {
         let gone = join_tokens::delete_of_node(&self.hosted, node).await;
-        gone.map_err(|status| format!("join token not withdrawn: {}", status.message()))
+        gone.map_err(|status| format!("failed to revoke join token: {}", status.message()))
     }
 
     async fn join(&self, node: &str, description: &str) -> Result<Join, String> {
         let made =
             join_tokens::create_for_node(&self.hosted, self.clock.now(), TOKEN_LIFETIME, node, description)
                 .await
-                .map_err(|status| format!("no join token: {}", status.message()))?;
+                .map_err(|status| format!("failed to create join token: {}", status.message()))?;
         let assignment = self.hosted.assignment();
         Ok(Join {
             servers: assignment.gateway_addresses,
@@ -492,10 +493,10 @@ mod tests {
         for (text, wanted) in [
             ("aws=127.0.0.1:7443", "fine"),
             ("aws-eu-1=[::1]:7443", "fine"),
-            ("aws", "it is NAME=IP:PORT, such as aws=127.0.0.1:7443"),
-            ("=127.0.0.1:7443", "the name \"\" is not 1 to 40"),
-            ("AWS=127.0.0.1:7443", "the name \"AWS\" is not 1 to 40"),
-            ("../aws=127.0.0.1:7443", "the name \"../aws\" is not 1 to 40"),
+            ("aws", "expected NAME=IP:PORT, such as aws=127.0.0.1:7443"),
+            ("=127.0.0.1:7443", "the name \"\" must be 1 to 40"),
+            ("AWS=127.0.0.1:7443", "the name \"AWS\" must be 1 to 40"),
+            ("../aws=127.0.0.1:7443", "the name \"../aws\" must be 1 to 40"),
             ("aws=cloud.example:7443", "\"cloud.example:7443\" is not IP:PORT"),
             ("aws=127.0.0.1", "\"127.0.0.1\" is not IP:PORT"),
             ("aws=127.0.0.1:0", "127.0.0.1:0 has no port"),
@@ -550,6 +551,6 @@ mod tests {
             books.close(&format!("t{at}").parse().unwrap(), &line).await.unwrap();
         }
         let lines = books.lines();
-        assert_eq!((lines.len(), lines[0].id.as_str()), (LINES, "lb-0"), "the oldest went");
+        assert_eq!((lines.len(), lines[0].id.as_str()), (LINES, "lb-0"), "the oldest line was dropped");
     }
 }

@@ -37,34 +37,37 @@ pub(crate) const KEYS: &str = "_keys";
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    #[error("assignment")]
+    #[error("failed to store the cluster's assignment")]
     Assignment(#[from] AssignmentError),
-    #[error("the cluster's store")]
+    #[error("failed to access the cluster's store")]
     Store(#[from] store_raft::HostError),
-    #[error("the cluster's keys")]
+    #[error("failed to load the cluster's keys")]
     Keys(#[from] tenant_auth::PkiEntryError),
-    #[error("the cluster's API server")]
+    #[error("failed to start the cluster's API server")]
     Plane(#[from] tenant_apiserver::StartError),
-    #[error("the cluster's first objects")]
+    #[error("failed to create the cluster's bootstrap objects")]
     Bootstrap(#[from] bootstrap::BootstrapError),
-    #[error("{} has no data of a cluster that this cell had", store.display())]
+    #[error("{} has no data for a cluster that is assigned to this cell", store.display())]
     NoData { store: PathBuf },
-    #[error("this cell is none of the cluster's")]
+    #[error("this cell is not a replica of the cluster")]
     NotOurs,
-    #[error("the cluster's founder has not sent its keys within {FOUNDER_PATIENCE:?}; it may be away")]
+    #[error(
+        "the cluster's first replica did not send its keys within {FOUNDER_PATIENCE:?}; it may be unavailable"
+    )]
     NoFounder,
     #[error("{0}")]
     Ousted(String),
-    #[error("the replica is to be made from its peers: {0}")]
+    #[error("the replica must be rebuilt from its peers: {0}")]
     Joining(String),
     /// There is no readable copy here, and no peer has admitted a new one.
-    #[error("the replica is to be made from its peers: {0}")]
+    #[error("the replica must be rebuilt from its peers: {0}")]
     NotAdmitted(String),
 }
 
 impl HostError {
     /// What to do about damage.
-    pub(crate) const ADVICE: &'static str = "if the cluster was in use and has no other replica, fork it from its archive, or stop the fleet and put the cell's folder back from a backup";
+    pub(crate) const ADVICE: &'static str = "if the cluster was in use and has no other replica, fork it from its backup, or stop the fleet and \
+     restore the cell's data directory from a backup";
 
     /// Whether it stays until somebody puts files back.
     pub(crate) fn is_damage(&self) -> bool {
@@ -359,7 +362,7 @@ async fn lead(hosted: Arc<Hosted>, holder: String, clock: SharedClock, stagger: 
                 if *leadership.borrow() != leads || !hosted.archiving.gate.is_open(hosted.group.space()) {
                     continue;
                 }
-                tracing::debug!(tenant = %hosted.id(), term = term.0, "leading");
+                tracing::debug!(tenant = %hosted.id(), term = term.0, "became leader");
                 running = Some(start_loops(&hosted, &holder, &clock, term));
             }
         }
@@ -432,7 +435,7 @@ const AFTER_PANIC: Duration = Duration::from_secs(5);
 /// be never.
 async fn keep<F: Future<Output = ()>>(cluster: TenantId, name: &str, run: impl Fn() -> F) {
     while AssertUnwindSafe(run()).catch_unwind().await.is_err() {
-        tracing::error!(tenant = %cluster, name, "a loop of the leader panicked; it begins anew");
+        tracing::error!(tenant = %cluster, name, "leader control loop panicked; restarting it");
         tokio::time::sleep(AFTER_PANIC).await;
     }
 }
@@ -464,9 +467,9 @@ mod tests {
         let lives = AtomicU32::new(0);
         let run = || async {
             tokio::task::yield_now().await;
-            assert!(lives.fetch_add(1, Ordering::Relaxed) >= 2, "as a defect would");
+            assert!(lives.fetch_add(1, Ordering::Relaxed) >= 2, "simulated bug");
         };
         keep(TenantId::generate(), "test", run).await;
-        assert_eq!(lives.load(Ordering::Relaxed), 3, "it ends when it returns");
+        assert_eq!(lives.load(Ordering::Relaxed), 3, "a loop that returns is not restarted");
     }
 }

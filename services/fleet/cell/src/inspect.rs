@@ -66,7 +66,7 @@ pub struct KeyInfo {
 pub enum InspectError {
     #[error(transparent)]
     Store(#[from] store_raft::HostError),
-    #[error("{collection} cannot be read at that revision")]
+    #[error("failed to read {collection} at that revision")]
     Revision { collection: String, source: ReadError },
     #[error("there is no key {0}")]
     NoKey(String),

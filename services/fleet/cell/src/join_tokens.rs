@@ -110,7 +110,7 @@ async fn put(
     description: &str,
 ) -> Result<(), api_machinery::Status> {
     let description =
-        if description.is_empty() { "made by the manager for a node to join" } else { description };
+        if description.is_empty() { "created by the manager for joining a node" } else { description };
     let mut value = json!({
         "apiVersion": "v1",
         "kind": "Secret",

@@ -55,10 +55,10 @@ pub(crate) fn missing(error: &HostError) -> Option<String> {
     let advice = match error {
         _ if error.is_full() => return None,
         HostError::Store(store_raft::HostError::Key { .. }) => {
-            "the cluster is served again once that key is back"
+            "the cluster will be served again when that key is available"
         }
         HostError::Store(store_raft::HostError::DataKey { .. }) => {
-            "put that file back; a replica with peers is rebuilt from them"
+            "restore that file; a replica that has peers is rebuilt from them"
         }
         _ => return None,
     };
@@ -116,7 +116,7 @@ async fn reopen(cell: &Shared, id: TenantId) {
         return;
     };
     if cell.open(Assignment { founding: false, ..assignment }).await.is_ok() {
-        tracing::info!(tenant = %id, "the cluster's key is back");
+        tracing::info!(tenant = %id, "the cluster's key is available again");
     }
 }
 
@@ -128,7 +128,7 @@ pub(crate) async fn rewrap(cell: &Shared, after: Option<TenantId>) -> Result<Rew
     let tenants: Vec<TenantId> = cell.host.tenants().into_iter().filter(|id| Some(*id) > after).collect();
     let mut done = RewrapKeysResponse::default();
     if let Err(error) = cell.archiver.refresh_keys().await {
-        done.problems.push(format!("the key of the archives: {error}"));
+        done.problems.push(format!("failed to refresh the backup key: {error}"));
     }
     for some in tenants.chunks(OPENING_AT_ONCE) {
         let rewraps: Vec<_> = some.iter().map(|id| cell.host.rewrap_key(*id)).collect();

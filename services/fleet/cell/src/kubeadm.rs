@@ -48,7 +48,7 @@ pub(crate) async fn publish(api: &SharedApi, assignment: &Assignment) {
         if let Err(status) = api.create(&maps, Document::from_value(map).unwrap_or_default(), options).await
             && !status.is_already_exists()
         {
-            tracing::warn!(name, why = %status.message, "kubeadm will miss a ConfigMap");
+            tracing::warn!(name, why = %status.message, "failed to create a ConfigMap that kubeadm needs");
         }
     }
 }

@@ -124,17 +124,17 @@ impl Config {
 pub enum CellError {
     #[error("cannot listen on {address}: {cause}; is another cell running there?")]
     Listen { address: SocketAddr, cause: std::io::Error },
-    #[error("the store in {} cannot be opened", path.display())]
+    #[error("failed to open the store in {}", path.display())]
     Store { path: PathBuf, source: store_raft::HostError },
-    #[error("the provider's key in {} cannot be used", path.display())]
+    #[error("failed to load the key-encryption key from {}", path.display())]
     ProviderKey { path: PathBuf, source: std::io::Error },
-    #[error("the cell's cloud providers: {0}")]
+    #[error("invalid cloud provider configuration: {0}")]
     Providers(String),
-    #[error("assignments")]
+    #[error("failed to load cluster assignments")]
     Assignments(#[from] AssignmentError),
-    #[error("egress rules")]
+    #[error("invalid egress rules")]
     Egress(#[from] NetworkError),
-    #[error("gRPC TLS")]
+    #[error("failed to configure TLS for the gRPC server")]
     Rpc(#[from] tonic::transport::Error),
 }
 
@@ -229,7 +229,7 @@ impl Cell {
         shared.clone().open_all().await;
         // Without it gateways dial, as they do from other machines.
         let door = Door::open(api_address)
-            .inspect_err(|error| tracing::warn!(%error, "no connections are handed over"))
+            .inspect_err(|error| tracing::warn!(%error, "failed to open the connection handover socket"))
             .ok();
         tasks.spawn(accept::run(api, door, shared.clone()));
         tasks.spawn(sweep(shared.clone()));
@@ -292,13 +292,13 @@ impl Shared {
                     let id = assignment.cluster;
                     if !held {
                         let error = HostError::NoData { store: shared.store.clone() };
-                        tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "cluster not opened");
+                        tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "failed to open cluster");
                         shared.note_damage(id, &error);
                         return;
                     }
                     // One cluster's damage is not the others' (DESIGN §9).
                     if let Err(error) = shared.assign(assignment).await {
-                        tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "cluster not opened");
+                        tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "failed to open cluster");
                     }
                 }
             })
@@ -423,7 +423,7 @@ async fn sweep(shared: Arc<Shared>) {
         let now_ms = shared.clock.now().as_millisecond();
         let sweep = |hosted: Arc<Hosted>| async move {
             if let Err(error) = hosted.group().delete_expired(now_ms).await {
-                tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "expired entries stay for now");
+                tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "failed to delete expired entries; will retry");
             }
         };
         stream::iter(clusters).for_each_concurrent(SWEEPING_AT_ONCE, sweep).await;
@@ -441,7 +441,7 @@ async fn pack_history(shared: Arc<Shared>) {
             spaces.iter().filter_map(|space| Some(space.upgrade()?.pack_history(now_ms))).sum::<usize>()
         };
         if let Ok(events @ 1..) = tokio::task::spawn_blocking(pack).await {
-            tracing::debug!(events, "history packed");
+            tracing::debug!(events, "compressed event history");
         }
     }
 }

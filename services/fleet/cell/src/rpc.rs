@@ -69,7 +69,7 @@ pub(crate) fn serve(
     tasks.spawn(async move {
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
-            tracing::error!(error = &error as &dyn std::error::Error, "gRPC for the manager ended");
+            tracing::error!(error = &error as &dyn std::error::Error, "failed to serve gRPC");
         }
     });
     Ok(())
@@ -87,7 +87,7 @@ fn managers_only(request: Request<()>) -> Result<Request<()>, Status> {
     if name.as_deref() == Some(MANAGER) {
         return Ok(request);
     }
-    Err(Status::permission_denied("only the manager gives orders to a cell"))
+    Err(Status::permission_denied("only a manager may call this service"))
 }
 
 struct Orders(Arc<Shared>);
@@ -111,8 +111,10 @@ impl Cell for Orders {
         &self,
         request: Request<AssignClusterRequest>,
     ) -> Result<Response<AssignClusterResponse>, Status> {
-        let assignment =
-            request.into_inner().assignment.ok_or_else(|| Status::invalid_argument("no assignment"))?;
+        let assignment = request
+            .into_inner()
+            .assignment
+            .ok_or_else(|| Status::invalid_argument("assignment is required"))?;
         let assignment = parse(assignment)?;
         let cell = self.0.clone();
         let assigned = to_the_end(async move {
@@ -217,7 +219,7 @@ impl Cell for Orders {
     ) -> Result<Response<DrainClusterResponse>, Status> {
         let hosted = self.hosted(&request.into_inner().cluster_id).await?;
         let Some(term) = hosted.group().leads_in() else {
-            return Err(Status::failed_precondition("another replica leads this cluster"));
+            return Err(Status::failed_precondition("this replica is not the cluster's leader"));
         };
         let _awake = hosted.keep_awake();
         // The loop that drains would wait for a restore, which may never end.
@@ -441,7 +443,7 @@ pub(crate) async fn to_the_end<T: Send + 'static>(
 }
 
 fn refuse(error: HostError) -> Status {
-    tracing::error!(error = &error as &dyn std::error::Error, "order not carried out");
+    tracing::error!(error = &error as &dyn std::error::Error, "failed to handle manager request");
     // The manager's operators read this far from the cell's log.
     if let Some(why) = keys::missing(&error) {
         return keys::unavailable(why);

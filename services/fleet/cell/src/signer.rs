@@ -63,7 +63,7 @@ impl Signer for ClusterSigner {
             .iter_organization()
             .map(text)
             .collect::<Result<_, _>>()
-            .map_err(|_| bad("an organization that is not text"))?;
+            .map_err(|_| bad("an organization is not valid text"))?;
         let mut wanted = Profile {
             common_name,
             organizations,
@@ -77,19 +77,19 @@ impl Signer for ClusterSigner {
             for name in &names.general_names {
                 match name {
                     GeneralName::DNSName(name) => wanted.dns_names.push((*name).to_owned()),
-                    GeneralName::IPAddress(bytes) => {
-                        wanted.ip_addresses.push(ip(bytes).ok_or_else(|| bad("an IP address of odd length"))?)
-                    }
+                    GeneralName::IPAddress(bytes) => wanted
+                        .ip_addresses
+                        .push(ip(bytes).ok_or_else(|| bad("an IP address has an invalid length"))?),
                     _ => {
                         return Err(bad(
-                            "a subject alternative name that is neither DNS name nor IP address",
+                            "a subject alternative name is neither a DNS name nor an IP address",
                         ));
                     }
                 }
             }
         }
         if self.is_ours(&wanted) {
-            return Err(bad("a name or an address of the API server"));
+            return Err(bad("the request contains a name or address of the API server"));
         }
         self.ca.sign_csr(request_pem, &wanted).map_err(|error| match error {
             PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject => {

@@ -159,7 +159,7 @@ impl DialHandler for ToApiServer {
         if target == APISERVER {
             return Ok(());
         }
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("nothing called {target:?} here")))
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("unknown tunnel target {target:?}")))
     }
 
     fn accept(&self, node: &str, _target: &str, stream: TunnelStream) {
@@ -208,13 +208,13 @@ mod tests {
         settle().await;
         write(&group, vec![put("a")]).await;
         settle().await;
-        assert!(gone.lock().is_empty(), "a change is no deletion");
+        assert!(gone.lock().is_empty(), "an update is not a deletion");
         write(&group, vec![delete("a")]).await;
         settle().await;
         assert_eq!(std::mem::take(&mut *gone.lock()), ["a"]);
         write(&group, vec![delete("b"), put("d"), put("e")]).await;
         settle().await;
-        assert_eq!(*gone.lock(), ["b"], "missed, and found by looking");
+        assert_eq!(*gone.lock(), ["b"], "a missed deletion is found by the resync");
         group.close().await;
         following.await.unwrap();
     }

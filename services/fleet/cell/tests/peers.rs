@@ -119,7 +119,7 @@ async fn only_a_cell_speaks_as_a_cell_and_only_as_itself() {
         match refused {
             Some(code) => assert_eq!(answer.err(), Some(code), "{what}"),
             None => {
-                let hello = answer.expect(what).hello.expect("it introduces itself");
+                let hello = answer.expect(what).hello.expect("the cell sends a Hello");
                 assert_eq!(hello.cell_id, world.id.to_string());
                 assert_eq!(hello.address, world.cell.rpc_address.to_string());
             }

@@ -17,11 +17,11 @@ const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 /// Why a stream ended. Open another one: it begins with the present state.
 #[derive(Debug, thiserror::Error)]
 pub enum EventsError {
-    #[error("the stream broke")]
+    #[error("failed to read the event stream")]
     Broken(#[source] reqwest::Error),
-    #[error("the stream was silent for {SILENCE:?}")]
+    #[error("the event stream sent no data for {SILENCE:?}")]
     Silent,
-    #[error("a message is not understood")]
+    #[error("failed to parse an event")]
     Message(#[source] serde_json::Error),
     #[error("a message is larger than {MAX_MESSAGE_BYTES} bytes")]
     TooLarge,

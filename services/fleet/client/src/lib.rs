@@ -42,7 +42,7 @@ pub enum ClientError {
     /// The manager said no, and why.
     #[error("{0}")]
     Problem(Problem),
-    #[error("the manager at {server} does not answer; is `roadstead up` running?")]
+    #[error("the manager at {server} is not responding; is `roadstead up` running?")]
     Unreachable {
         server: String,
         #[source]
@@ -50,9 +50,9 @@ pub enum ClientError {
     },
     /// An earlier try of the same request has not come to its end; what comes of it is not known. Sent again
     /// under the same key it changes nothing twice.
-    #[error("the manager at {server} has not come to an end with this request; ask again in a while")]
+    #[error("the manager at {server} is still processing this request; try again later")]
     Undecided { server: String },
-    #[error("the manager at {server} answered something that is not its API")]
+    #[error("the server at {server} sent a response that is not valid for the manager API")]
     Answer {
         server: String,
         #[source]
@@ -60,7 +60,7 @@ pub enum ClientError {
     },
     #[error("the CA certificate is not usable")]
     Ca(#[source] reqwest::Error),
-    #[error("there is no certificate in it; a CA certificate begins with -----BEGIN CERTIFICATE-----")]
+    #[error("no certificate found; a CA certificate begins with -----BEGIN CERTIFICATE-----")]
     NoCertificate,
     /// Somebody answers, but not the manager of this CA.
     #[error("{}", untrusted(server, ca, cause))]
@@ -71,7 +71,7 @@ pub enum ClientError {
     /// It goes on; only the waiting ended.
     #[error("{} of {} is still running after {waited_ms} ms ({}%: {})", .operation.kind.as_str(), .operation.target, .operation.progress, .operation.message)]
     StillRunning { operation: Operation, waited_ms: u128 },
-    #[error("{given:?} is no idempotency key: 1 to 128 printable ASCII characters")]
+    #[error("invalid idempotency key {given:?}: it must be 1 to 128 printable ASCII characters")]
     Key { given: String },
 }
 
@@ -79,8 +79,8 @@ fn untrusted(server: &str, ca: &str, cause: &rustls::CertificateError) -> String
     use rustls::CertificateError::{BadSignature, UnknownIssuer};
     match cause {
         UnknownIssuer | BadSignature => format!(
-            "the certificate of the manager at {server} is not from the CA in {ca}; give the CA certificate of that \
-             fleet"
+            "the certificate of the manager at {server} is not signed by the CA in {ca}; use that \
+             fleet's CA certificate"
         ),
         other => format!("the certificate of the manager at {server} is not accepted: {other}"),
     }
@@ -157,7 +157,7 @@ impl Client {
             .build()
             .map_err(ClientError::Ca)?;
         let (server, token) = (server.trim_end_matches('/').to_owned(), token.trim().to_owned());
-        Ok(Client { http, server, token, ca: "what was given".to_owned(), key: None })
+        Ok(Client { http, server, token, ca: "the given PEM data".to_owned(), key: None })
     }
 
     /// The same client, which names the place of its CA certificate where it matters.
@@ -350,8 +350,8 @@ mod tests {
     #[test]
     fn a_ca_is_a_certificate() {
         for (pem, wanted) in [
-            ("rubbish", "there is no certificate in it"),
-            ("", "there is no certificate in it"),
+            ("rubbish", "no certificate found"),
+            ("", "no certificate found"),
             ("-----BEGIN CERTIFICATE-----\nAA", "the CA certificate is not usable"),
         ] {
             let said = check_ca(pem).unwrap_err().to_string();

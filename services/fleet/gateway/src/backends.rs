@@ -56,7 +56,7 @@ impl Backends {
         let mut known = self.0.lock();
         let backend = known.entry(address).or_default();
         if alive == backend.down {
-            tracing::info!(%address, alive, "a cell has changed");
+            tracing::info!(%address, alive, "cell health changed");
         }
         backend.down = !alive;
         if !alive {
@@ -126,7 +126,7 @@ mod tests {
         assert!(before.is_cancelled());
         assert_eq!(backends.in_order(&addresses), [addresses[1], addresses[2], addresses[0]]);
         let after = backends.dies(addresses[0]);
-        assert!(!after.is_cancelled(), "somebody tries it all the same");
+        assert!(!after.is_cancelled(), "new connections get a fresh token");
         backends.found(addresses[0], true);
         assert!(!after.is_cancelled());
         assert_eq!(backends.in_order(&addresses), addresses);

@@ -12,9 +12,9 @@ const MAX_HELLO_BYTES: usize = 16 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HelloError {
-    #[error("the connection ended in the middle of it")]
+    #[error("the connection closed during the ClientHello")]
     Ended(#[source] std::io::Error),
-    #[error("more than {MAX_HELLO_BYTES} bytes")]
+    #[error("the ClientHello exceeds {MAX_HELLO_BYTES} bytes")]
     TooLong,
     #[error("no server name (SNI)")]
     NoName,

@@ -95,7 +95,7 @@ pub struct Config {
 pub enum GatewayError {
     #[error("cannot listen on {address}: {cause}; is another gateway running?")]
     Listen { address: SocketAddr, cause: std::io::Error },
-    #[error("routing table")]
+    #[error("failed to load the routing table")]
     Routes(#[from] RouteError),
 }
 
@@ -166,14 +166,14 @@ async fn accept_all(listener: TcpListener, routes: Routes, backends: Backends, b
                 let (routes, backends, bounds) = (routes.clone(), backends.clone(), bounds.clone());
                 tasks.spawn(async move {
                     if let Err(why) = route(stream, silent, &routes, &backends, &bounds).await {
-                        tracing::debug!(%peer, %why, "connection not routed");
+                        tracing::debug!(%peer, %why, "failed to route connection");
                     }
                     drop(slot);
                 });
             }
             Err(error) => {
                 // Out of file descriptors, most likely; accepting in a tight loop would not help.
-                tracing::warn!(%error, "accept failed");
+                tracing::warn!(%error, "failed to accept connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -184,19 +184,19 @@ async fn accept_all(listener: TcpListener, routes: Routes, backends: Backends, b
 enum NotRouted {
     #[error("no ClientHello within {HELLO_TIMEOUT:?}")]
     Slow,
-    #[error("silent for longer than all others when there were too many")]
+    #[error("closed the oldest pending connection: handshake limit reached")]
     Displaced,
     #[error("not TLS: {0}")]
     NotTls(#[from] hello::HelloError),
     #[error("no cell serves {0:?}")]
     UnknownName(String),
-    #[error("{0:?} has as many connections as one cluster may")]
+    #[error("cluster {0:?} has reached its connection limit")]
     Crowded(String),
-    #[error("no cell of {name} accepts: {cause}")]
+    #[error("failed to connect to any cell of {name}: {cause}")]
     NoCell { name: String, cause: std::io::Error },
-    #[error("the cell of {name} at {address} does not answer any more")]
+    #[error("the cell of {name} at {address} stopped responding")]
     Died { name: String, address: SocketAddr },
-    #[error("copying ended: {0}")]
+    #[error("failed to proxy the connection: {0}")]
     Copy(#[from] std::io::Error),
 }
 
@@ -353,7 +353,7 @@ mod tests {
     async fn a_network_that_is_not_there_yet_is_no_reason_not_to_serve() {
         // TEST-NET-1: on no machine.
         let elsewhere: SocketAddr = "192.0.2.1:0".parse().unwrap();
-        assert!(listen(elsewhere, false).is_err(), "where people connect has to be there");
+        assert!(listen(elsewhere, false).is_err(), "the address for users must exist");
         listen(elsewhere, true).unwrap();
         let taken = listen("127.0.0.1:0".parse().unwrap(), true).unwrap();
         assert!(listen(taken.local_addr().unwrap(), true).is_err(), "a port that is taken is still taken");
@@ -376,11 +376,11 @@ mod tests {
         let mut serving = std::pin::pin!(run(config, &tasks));
         tokio::select! {
             biased;
-            _ = &mut serving => panic!("it serves, and the manager has said nothing"),
+            _ = &mut serving => panic!("the gateway started before the manager responded"),
             asked = manager.accept() => drop(asked),
         }
         let served = tokio::time::timeout(MANAGER_PATIENCE / 2, serving).await;
-        served.expect("a manager that hangs up is not waited for").unwrap();
+        served.expect("the gateway starts once the manager closes the connection").unwrap();
         tasks.stop(Duration::from_secs(1)).await;
     }
 
@@ -473,7 +473,7 @@ mod tests {
         let taken = tokio::time::timeout(SOON, async { door.accept().await?.take().await }).await;
         let mut taken = taken.expect("it was handed over").unwrap();
         taken.read_exact(&mut heard).await.unwrap();
-        assert_eq!(heard, hello, "nothing was taken out of it");
+        assert_eq!(heard, hello, "the ClientHello was not consumed");
         assert_eq!(bounds.slots.available_permits(), 6, "one accepts, one is being served");
         taken.write_all(b"bye").await.unwrap();
         drop(taken);
@@ -513,7 +513,7 @@ mod tests {
             while take(&format!("greedy-{number}")) {}
         }
         for _ in 0..ALWAYS_PER_NAME {
-            assert!(take("modest"), "nothing is left for one that asks for little");
+            assert!(take("modest"), "no slot is left for a small cluster");
         }
     }
 }

@@ -25,7 +25,7 @@ pub(crate) type Table = HashMap<String, Vec<SocketAddr>>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RouteError {
-    #[error("{} cannot be read", path.display())]
+    #[error("failed to read {}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
 }
 
@@ -41,7 +41,7 @@ impl Routes {
         let table = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
                 // The manager sends a new one, and a gateway that does not start would not even ask.
-                tracing::error!(file = %path.display(), %error, "damaged routing table; waiting for the manager's");
+                tracing::error!(file = %path.display(), %error, "failed to parse the saved routing table; waiting for the manager's table");
                 Table::new()
             }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Table::new(),
@@ -108,7 +108,7 @@ async fn keep_saved(path: &Path, routes: &Routes) {
     while table.changed().await.is_ok() {
         let (saving, to) = (routes.clone(), path.to_owned());
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || saving.save(&to)).await {
-            tracing::warn!(%error, file = %path.display(), "routing table not saved");
+            tracing::warn!(%error, file = %path.display(), "failed to save the routing table");
         }
         routes.pause().await;
     }
@@ -117,8 +117,10 @@ async fn keep_saved(path: &Path, routes: &Routes) {
 async fn keep_current(config: &Config, routes: &Routes, asked: &CancellationToken) {
     loop {
         match stream(config, routes, asked).await {
-            Ok(()) => tracing::info!("the manager ended the stream of routes"),
-            Err(error) => tracing::debug!(%error, "no routes from the manager; keeping what there is"),
+            Ok(()) => tracing::info!("the manager closed the route stream"),
+            Err(error) => {
+                tracing::debug!(%error, "failed to get routes from the manager; keeping the current table")
+            }
         }
         asked.cancel();
         tokio::time::sleep(RECONNECT_DELAY).await;

@@ -61,19 +61,19 @@ pub struct Config {
 pub enum ManagerError {
     #[error("cannot listen on {address}: {cause}; is another manager running?")]
     Listen { address: SocketAddr, cause: std::io::Error },
-    #[error("database")]
+    #[error("database access failed")]
     Db(#[from] DbError),
-    #[error("the database knows another cell that is called {0}; give this one another name")]
+    #[error("another cell named {0} is already registered; give this one a different name")]
     CellName(Slug),
-    #[error("TLS")]
+    #[error("failed to configure TLS")]
     Tls(#[from] TlsError),
-    #[error("certificate")]
+    #[error("failed to process a certificate")]
     Pki(#[from] base_net::pki::PkiError),
-    #[error("password")]
+    #[error("failed to process the password")]
     Password(#[from] PasswordError),
-    #[error("the key that signs receipts")]
+    #[error("failed to load the receipt signing key")]
     Receipts(#[from] lifecycle::receipts::ReceiptError),
-    #[error("gRPC TLS")]
+    #[error("failed to configure TLS for the gRPC server")]
     Rpc(#[from] tonic::transport::Error),
 }
 
@@ -252,17 +252,11 @@ async fn forget_ended(state: Arc<State>) {
         let now = state.now();
         let operations = now.saturating_sub(OPERATIONS_KEPT).unwrap_or(now);
         if let Err(error) = state.db.forget_operations(operations).await {
-            tracing::warn!(
-                error = &error as &dyn std::error::Error,
-                "old operations are still in the database"
-            );
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to delete old operations");
         }
         let answers = now.saturating_sub(http::idempotency::KEPT).unwrap_or(now);
         if let Err(error) = state.db.forget_ended(now, answers).await {
-            tracing::warn!(
-                error = &error as &dyn std::error::Error,
-                "what has ended is still in the database"
-            );
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to delete expired rows");
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
     }

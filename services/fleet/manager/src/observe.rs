@@ -79,9 +79,9 @@ impl Observed {
         } else if outages.contains(&Outage::NoKey) {
             Some("the cluster's encryption key is not available")
         } else if !all {
-            Some("the cluster has no quorum: most of its replicas are away or damaged")
+            Some("the cluster has no quorum: most of its replicas are unreachable or damaged")
         } else if outages.contains(&Outage::Away) {
-            Some("no cell that has the cluster's data answers")
+            Some("no cell that has the cluster's data is reachable")
         } else {
             Some(DATA_LOST)
         }
@@ -135,7 +135,7 @@ pub(crate) async fn look(state: &State) {
     let cells = match state.db.cells().await {
         Ok(cells) => cells,
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot look for cells");
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to list cells");
             return;
         }
     };
@@ -146,7 +146,7 @@ pub(crate) async fn look(state: &State) {
         let Some(health) = health else {
             let has_answered = state.observed.0.read().cells.get(&cell.id) == Some(&true);
             if has_answered && !state.tasks.stopping().is_cancelled() {
-                tracing::warn!(cell = %cell.name, "the cell does not answer");
+                tracing::warn!(cell = %cell.name, "cell is unreachable");
             }
             state.temperatures.forget(cell.id);
             continue;
@@ -167,7 +167,7 @@ pub(crate) async fn look(state: &State) {
     if state.observed.replace(fleet)
         && let Err(error) = routing::publish(state).await
     {
-        tracing::warn!(error = &error as &dyn std::error::Error, "routes not published");
+        tracing::warn!(error = &error as &dyn std::error::Error, "failed to publish routes");
     }
 }
 
@@ -181,7 +181,7 @@ async fn ask(state: &State, cell: &CellRow) -> Option<HealthResponse> {
             Some(answer.into_inner())
         }
         Err(status) => {
-            tracing::debug!(cell = %cell.name, %status, "no answer");
+            tracing::debug!(cell = %cell.name, %status, "failed to get cell health");
             None
         }
     }

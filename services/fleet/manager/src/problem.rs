@@ -83,13 +83,13 @@ impl Faults {
 impl From<DbError> for Failure {
     fn from(error: DbError) -> Failure {
         match error {
-            DbError::Nul => Failure::Invalid("a text has a NUL character in it".to_owned()),
+            DbError::Nul => Failure::Invalid("a text value contains a NUL character".to_owned()),
             DbError::Busy(_) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "request not served");
-                Failure::Unavailable("the manager's database is busy or away".to_owned())
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to handle request");
+                Failure::Unavailable("the manager's database is busy or unavailable".to_owned())
             }
             DbError::Full(_) => {
-                tracing::error!(error = &error as &dyn std::error::Error, "request not served");
+                tracing::error!(error = &error as &dyn std::error::Error, "failed to handle request");
                 Failure::NoSpace
             }
             DbError::Constraint | DbError::Open { .. } | DbError::Migrate { .. } | DbError::Sql(_) => {
@@ -101,20 +101,26 @@ impl From<DbError> for Failure {
 
 /// What a tenant is told of a cluster without a readable replica.
 pub(crate) const DATA_LOST: &str =
-    "the cluster's data is damaged or lost on its cells; fork it from its archive";
+    "the cluster's data is damaged or lost on its cells; fork it from its backup";
 
 impl From<DriveError> for Failure {
     fn from(error: DriveError) -> Failure {
         match error {
             DriveError::Cell(status) if status.metadata().contains_key(fleet_rpc::KEY_UNAVAILABLE) => {
-                tracing::error!(why = status.message(), "asked for a cluster whose key is not available");
-                let why =
-                    "the cluster's encryption key is not available; it is served again once the key is back";
+                tracing::error!(
+                    why = status.message(),
+                    "failed to handle request: the cluster's key is not available"
+                );
+                let why = "the cluster's encryption key is not available; the cluster will be served again \
+                     when the key is restored";
                 Failure::Unavailable(why.to_owned())
             }
             // Where and what to do names files, and is the operator's.
             DriveError::Cell(status) if status.code() == tonic::Code::DataLoss => {
-                tracing::error!(why = status.message(), "asked for a cluster whose data is damaged");
+                tracing::error!(
+                    why = status.message(),
+                    "failed to handle request: the cluster's data is damaged"
+                );
                 Failure::Unavailable(DATA_LOST.to_owned())
             }
             DriveError::Cell(status) if status.code() == tonic::Code::ResourceExhausted => {
@@ -123,8 +129,11 @@ impl From<DriveError> for Failure {
             }
             DriveError::Cell(_) => {
                 // The cell's own words name the fleet's addresses and are the operator's.
-                tracing::warn!(error = &error as &dyn std::error::Error, "no cell answered for a request");
-                Failure::Unavailable("the cluster's cell does not answer; try again".to_owned())
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to reach any cell for a request"
+                );
+                Failure::Unavailable("the cluster's cell is not responding; try again".to_owned())
             }
             DriveError::Archive { why, transient: true } => Failure::Unavailable(why),
             DriveError::Archive { why, transient: false } => Failure::Conflict(why),
@@ -152,17 +161,17 @@ impl Failure {
             Failure::TooMany(_) => fixed(
                 StatusCode::TOO_MANY_REQUESTS,
                 "Too many requests",
-                "this was tried too often; wait as long as Retry-After says",
+                "too many requests; retry after the time given in Retry-After",
             ),
             Failure::StillRunning => fixed(
                 StatusCode::CONFLICT,
                 "Still running",
-                "the first request with this Idempotency-Key is not answered yet",
+                "an earlier request with this Idempotency-Key is still in progress",
             ),
             Failure::KeyReused => fixed(
                 StatusCode::UNPROCESSABLE_ENTITY,
-                "Key used before",
-                "this Idempotency-Key was sent with another request",
+                "Idempotency key reused",
+                "this Idempotency-Key was used for a different request",
             ),
             Failure::NotFound(what) => {
                 (StatusCode::NOT_FOUND, "Not found", format!("there is no such {what}"))
@@ -173,12 +182,16 @@ impl Failure {
             Failure::Contradiction { why, .. } => {
                 fixed(StatusCode::UNPROCESSABLE_ENTITY, "Fields contradict each other", why)
             }
-            Failure::TooLarge => {
-                fixed(StatusCode::PAYLOAD_TOO_LARGE, "Request too large", "a request body is at most 64 KiB")
-            }
-            Failure::TooSlow => {
-                fixed(StatusCode::REQUEST_TIMEOUT, "Too slow", "the request's body did not arrive in time")
-            }
+            Failure::TooLarge => fixed(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "Request too large",
+                "the request body must not exceed 64 KiB",
+            ),
+            Failure::TooSlow => fixed(
+                StatusCode::REQUEST_TIMEOUT,
+                "Request timeout",
+                "the request's body did not arrive in time",
+            ),
             Failure::UnsupportedMediaType => fixed(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
                 "Unsupported media type",
@@ -187,18 +200,22 @@ impl Failure {
             Failure::MethodNotAllowed => fixed(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "Method not allowed",
-                "this path does not take that method; see /openapi.json",
+                "this path does not support that method; see /openapi.json",
             ),
             Failure::Conflict(why) => fixed(StatusCode::CONFLICT, "Conflict", why),
-            Failure::Unavailable(why) => fixed(StatusCode::SERVICE_UNAVAILABLE, "Try again", why),
+            Failure::Unavailable(why) => fixed(StatusCode::SERVICE_UNAVAILABLE, "Service unavailable", why),
             Failure::NoSpace => fixed(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "No space left",
-                "the disk of the manager's database is full; the fleet's operator has to make room",
+                "the disk of the manager's database is full; the operator must free up space",
             ),
             Failure::Internal(error) => {
                 tracing::error!(error = &**error as &dyn std::error::Error, "request failed");
-                fixed(StatusCode::INTERNAL_SERVER_ERROR, "Internal error", "the manager's log says more")
+                fixed(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "Internal error",
+                    "see the manager's log for details",
+                )
             }
         }
     }

@@ -87,7 +87,7 @@ async fn tell_again(state: &Arc<State>, lost: &[TenantId]) -> Result<(), DbError
     stream::iter(lost.iter().take(TOLD_NOW).copied())
         .for_each_concurrent(AT_ONCE, |id| async move {
             if let Err(error) = driver::drive(state, id).await {
-                tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "cluster not where it should be yet");
+                tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "failed to reconcile cluster; will retry");
             }
         })
         .await;

@@ -144,7 +144,7 @@ pub(crate) async fn serve(state: Arc<State>, tasks: &Tasks) -> Result<SocketAddr
     let stop = tasks.stopping();
     tasks.spawn(async move {
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
-            tracing::error!(error = &error as &dyn std::error::Error, "gRPC for gateways ended");
+            tracing::error!(error = &error as &dyn std::error::Error, "failed to serve gRPC for gateways");
         }
     });
     Ok(bound)

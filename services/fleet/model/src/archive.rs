@@ -120,8 +120,9 @@ impl FromStr for Point {
             return Ok(Point::Latest);
         }
         let parsed = text.parse().map(Point::Revision).or_else(|_| text.parse().map(Point::Time));
-        parsed
-            .map_err(|_| "a point is `latest`, a revision, or a time such as 2026-01-02T15:04:05Z".to_owned())
+        parsed.map_err(|_| {
+            "a point must be `latest`, a revision, or a time such as 2026-01-02T15:04:05Z".to_owned()
+        })
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{ApiToken, Role};
 pub struct Email(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an email address: at most 254 characters of plain ASCII, like ann@example.com")]
+#[error("{0:?} is not an email address: expected at most 254 ASCII characters, such as ann@example.com")]
 pub struct ParseEmailError(String);
 
 /// RFC 5321, 4.5.3.1. Its limit on what is before the `@` is left to mail servers: the schema of the API cannot say

@@ -18,7 +18,10 @@ pub const MAX_LABELS: usize = 64;
 /// What is wrong with `labels`, in words for whoever sent them; the fields are relative to the labels.
 pub fn check_labels(labels: &Labels) -> Vec<FieldProblem> {
     if labels.len() > MAX_LABELS {
-        return vec![FieldProblem::new("", format!("{} labels; at most {MAX_LABELS}", labels.len()))];
+        return vec![FieldProblem::new(
+            "",
+            format!("{} labels exceed the maximum of {MAX_LABELS}", labels.len()),
+        )];
     }
     labels
         .iter()
@@ -41,11 +44,12 @@ pub fn check_key(key: &str) -> Result<(), String> {
     if let Some(prefix) = prefix
         && !is_subdomain(prefix)
     {
-        return Err(format!("key {key:?}: what stands before '/' is a DNS name"));
+        return Err(format!("key {key:?}: the prefix before '/' must be a DNS name"));
     }
     if name.is_empty() || !is_word(name) {
         return Err(format!(
-            "key {key:?}: 1 to 63 letters, digits, '-', '_' and '.', starting and ending with a letter or digit"
+            "key {key:?}: must be 1 to 63 letters, digits, '-', '_' and '.', starting and ending with a \
+             letter or digit"
         ));
     }
     Ok(())
@@ -57,7 +61,8 @@ pub fn check_value(value: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "value {value:?}: at most 63 letters, digits, '-', '_' and '.', starting and ending with a letter or digit"
+        "value {value:?}: must be at most 63 letters, digits, '-', '_' and '.', starting and ending with \
+         a letter or digit"
     ))
 }
 
@@ -188,7 +193,7 @@ mod tests {
         assert_eq!(fields, ["/a~1b~1c", "/team"]);
         assert!(found[1].detail.starts_with("label \"team\": value \"a/b\""), "{}", found[1].detail);
         let many: Labels = (0..65).map(|n| (format!("l{n}"), String::new())).collect();
-        assert_eq!(check_labels(&many), [FieldProblem::new("", "65 labels; at most 64")]);
+        assert_eq!(check_labels(&many), [FieldProblem::new("", "65 labels exceed the maximum of 64")]);
     }
 
     #[test]

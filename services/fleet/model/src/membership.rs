@@ -20,7 +20,7 @@ const LEADER_SLACK: usize = 2;
 pub fn check_replicas(replicas: u8) -> Result<(), String> {
     match replicas {
         1 | 3 | 5 => Ok(()),
-        _ => Err(format!("a cluster has 1, 3 or 5, not {replicas}")),
+        _ => Err(format!("a cluster must have 1, 3 or 5 replicas, not {replicas}")),
     }
 }
 
@@ -126,13 +126,13 @@ pub struct Change {
 /// Why no change can begin now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    #[error("{needed} more of the fleet's cells would have to take a replica, and {found} can")]
+    #[error("the change needs {needed} more cells that can take a replica, but only {found} can")]
     NoRoom { needed: usize, found: usize },
-    #[error("most of the cluster's replicas are away or unreadable")]
+    #[error("most of the cluster's replicas are unreachable or unreadable")]
     NoQuorum,
-    #[error("the cluster has no replica on the cell that it is to leave")]
+    #[error("the cluster has no replica on the source cell")]
     NotThere,
-    #[error("the cell that it is to go to has a copy already, or is away, full or draining")]
+    #[error("the target cell already has a replica, or is unreachable, full or draining")]
     Unfit,
 }
 
@@ -304,9 +304,9 @@ mod tests {
         for (from, to, change) in [
             (1, None, ".-..+"),
             (0, Some(4), "-...+"),
-            (0, Some(1), "Unfit"),
-            (0, Some(3), "Unfit"),
-            (4, None, "NotThere"),
+            (0, Some(1), "UnsuitableTarget"),
+            (0, Some(3), "UnsuitableTarget"),
+            (4, None, "NoReplicaOnSource"),
         ] {
             assert_eq!(
                 drawn(plan_move(&replicas("Mmm..", 3), &fleet("...d."), id(from), to.map(id))),

@@ -27,7 +27,8 @@ pub enum PlacementError {
     TooFewCells { replicas: u8, cells: usize },
     /// It may be different in a moment.
     #[error(
-        "{replicas} of the {cells} cells would have to take a replica: {unreachable} are unreachable, {full} full or draining"
+        "{replicas} of the {cells} cells must be able to take a replica, but {unreachable} are \
+         unreachable and {full} are full or draining"
     )]
     NoRoom { replicas: u8, cells: usize, unreachable: usize, full: usize },
 }
@@ -101,7 +102,7 @@ mod tests {
             ),
             (
                 PlacementError::NoRoom { replicas: 3, cells: 3, unreachable: 1, full: 0 },
-                "3 of the 3 cells would have to take a replica: 1 are unreachable, 0 full or draining",
+                "3 of the 3 cells must be able to take a replica, but 1 are unreachable and 0 are full or draining",
             ),
         ] {
             assert_eq!(error.to_string(), words);

@@ -127,7 +127,9 @@ impl std::str::FromStr for Taint {
     type Err = String;
     /// `key=value:Effect` or `key:Effect`, as `kubectl taint` takes them.
     fn from_str(text: &str) -> Result<Taint, String> {
-        let form = || format!("{text:?} is no taint; one is key=value:NoSchedule or key:NoExecute");
+        let form = || {
+            format!("invalid taint {text:?}: expected a form such as key=value:NoSchedule or key:NoExecute")
+        };
         let (rest, effect) = text.rsplit_once(':').ok_or_else(form)?;
         let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
         let effect = TaintEffect::parse(effect).ok_or_else(form)?;
@@ -147,13 +149,16 @@ fn check_taint(taint: &Taint) -> Result<(), FieldProblem> {
 /// fields are relative to the list.
 pub fn check_taints(taints: &[Taint]) -> Vec<FieldProblem> {
     if taints.len() > MAX_TAINTS {
-        return vec![FieldProblem::new("", format!("{} taints; at most {MAX_TAINTS}", taints.len()))];
+        return vec![FieldProblem::new(
+            "",
+            format!("{} taints exceed the maximum of {MAX_TAINTS}", taints.len()),
+        )];
     }
     let fault = |nth: usize, taint: &Taint| {
         check_taint(taint)?;
         if taints[..nth].iter().any(|other| other.key == taint.key && other.effect == taint.effect) {
             let (key, effect) = (&taint.key, taint.effect.as_str());
-            return Err(FieldProblem::new("", format!("taint {key:?} is there twice with effect {effect}")));
+            return Err(FieldProblem::new("", format!("duplicate taint {key:?} with effect {effect}")));
         }
         Ok(())
     };
@@ -250,7 +255,7 @@ mod tests {
         let twice = [("a", "NoSchedule"), ("a", "NoSchedule")];
         for (taints, wanted) in [
             (&[("gpu", "NoSchedule"), ("gpu", "NoExecute")][..], "fine"),
-            (&twice[..], "/1: taint \"a\" is there twice with effect NoSchedule"),
+            (&twice[..], "/1: duplicate taint \"a\" with effect NoSchedule"),
         ] {
             let taints: Vec<Taint> =
                 taints.iter().map(|(key, effect)| format!("{key}=1:{effect}").parse().unwrap()).collect();

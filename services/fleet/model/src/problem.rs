@@ -28,7 +28,7 @@ impl std::error::Error for Problem {}
 
 /// One field of a request's body, and what is wrong with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(example = json!({"field": "/labels/team", "detail": "value \"a/b\": at most 63 letters, digits, '-', '_' and '.'"}))]
+#[schema(example = json!({"field": "/labels/team", "detail": "value \"a/b\": must be at most 63 letters, digits, '-', '_' and '.'"}))]
 pub struct FieldProblem {
     /// JSON pointer (RFC 6901) into the body; empty for the body as a whole.
     pub field: String,

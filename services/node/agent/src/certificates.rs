@@ -41,12 +41,12 @@ pub async fn keep_client(
         let next = Membership { ca_pem: current.ca_pem.clone(), client: issued };
         // In use before it is kept: if the disk is full, at least this run goes on.
         if let Err(error) = identity.set(&next.client) {
-            warn!(%error, "a new client certificate is not usable");
+            warn!(%error, "failed to load the new client certificate");
             tokio::time::sleep(RETRY_MAX).await;
             continue;
         }
         if let Err(error) = next.store(&config) {
-            warn!(error = &error as &dyn std::error::Error, "a new client certificate could not be kept");
+            warn!(error = &error as &dyn std::error::Error, "failed to store the new client certificate");
         }
         info!("client certificate renewed");
         current = next;
@@ -77,7 +77,7 @@ pub async fn keep_serving(
         };
         let issued = ask(&client, &profile, SERVING_SIGNER, "server auth").await;
         if let Err(error) = crate::config::write_private(&path, &join::join_pem(&issued)) {
-            warn!(%error, "a serving certificate could not be kept");
+            warn!(%error, "failed to store the serving certificate");
         }
         info!("serving certificate issued");
         serving.send_replace(Some(issued.clone()));
@@ -114,7 +114,7 @@ async fn ask(client: &kube::Client, profile: &Profile, signer: &str, usage: &str
                     signer,
                     retry_in_s = pause.as_secs(),
                     error = &error as &dyn std::error::Error,
-                    "no certificate yet"
+                    "failed to get a certificate; retrying"
                 );
             }
         }

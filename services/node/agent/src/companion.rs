@@ -125,7 +125,7 @@ async fn registered(client: &kube::Client, name: &str) -> (IpAddr, u16) {
         match Api::<Node>::all(client.clone()).get_opt(name).await.map(|node| node.and_then(endpoint)) {
             Ok(Some(found)) => return found,
             Ok(None) => info!(node = name, "waiting for the kubelet to register with an InternalIP"),
-            Err(error) => warn!(error = &error as &dyn std::error::Error, "the Node cannot be read"),
+            Err(error) => warn!(error = &error as &dyn std::error::Error, "failed to get the Node"),
         }
         tokio::time::sleep(REGISTRATION_PAUSE).await;
     }
@@ -135,7 +135,7 @@ async fn follow_rotation(kubeconfig: PathBuf, identity: Arc<Identity>) {
     loop {
         tokio::time::sleep(REREAD_EVERY).await;
         if let Err(error) = Credentials::read(&kubeconfig).and_then(|now| identity.set(&now.client)) {
-            warn!(%error, "going on with the kubelet's certificate of before");
+            warn!(%error, "failed to reload the kubelet's certificate; keeping the previous one");
         }
     }
 }
@@ -151,7 +151,7 @@ struct Credentials {
 impl Credentials {
     fn read(path: &Path) -> Result<Credentials, AgentError> {
         let read = |path: &Path| {
-            let what = "the kubelet's identity (`kubeadm join` makes it) in";
+            let what = "the kubelet's identity (created by `kubeadm join`) in";
             std::fs::read_to_string(path).map_err(|cause| AgentError::File { what, path: path.into(), cause })
         };
         let lacks = |what| AgentError::Kubeconfig { path: path.to_owned(), what };

@@ -289,7 +289,7 @@ pub enum AgentError {
         #[source]
         cause: io::Error,
     },
-    #[error("{} is no node configuration", path.display())]
+    #[error("{} is not a valid node configuration", path.display())]
     Config {
         path: PathBuf,
         #[source]
@@ -302,18 +302,17 @@ pub enum AgentError {
     #[error("this node has no identity in {} and no token to get one", folder.display())]
     NoIdentity { folder: PathBuf },
     #[error(
-        "{} holds the identity of node {found}, not of {name}: choose another --data, or remove that folder",
+        "{} holds the identity of node {found}, not of {name}: choose another --data, or remove that \
+         directory",
         folder.display()
     )]
     OtherNode { folder: PathBuf, found: String, name: String },
     #[error(
-        "{} holds the identity of a node of another cluster: choose another --data, or remove that folder",
+        "{} holds the identity of a node of another cluster: choose another --data, or remove that directory",
         folder.display()
     )]
     OtherCluster { folder: PathBuf },
-    #[error(
-        "a token alone does not say whom to trust: give --discovery-token-ca-cert-hash or --ca-file as well"
-    )]
+    #[error("a token alone cannot verify the server: also pass --discovery-token-ca-cert-hash or --ca-file")]
     NoTrust,
     #[error("{server} is not reachable")]
     Unreachable {
@@ -322,10 +321,11 @@ pub enum AgentError {
         cause: Box<dyn std::error::Error + Send + Sync>,
     },
     #[error(
-        "wrong CA hash: the cluster's CA is sha256:{found}, which is none of those given; the server may be another cluster's or an impostor"
+        "wrong CA hash: the cluster's CA is sha256:{found}, which matches none of the given hashes; the \
+         server may belong to another cluster or be an impostor"
     )]
     WrongCaHash { found: String },
-    #[error("the certificate of {server} is not by the CA given")]
+    #[error("the certificate of {server} is not signed by the given CA")]
     WrongCa { server: String },
     #[error("{given:?} is not a CA hash such as sha256: and 64 hex digits")]
     CaHashForm { given: String },
@@ -334,7 +334,7 @@ pub enum AgentError {
     )]
     TokenUnknown { id: String },
     #[error(
-        "the cluster's signature does not fit the secret of token {id}: the token was mistyped or replaced"
+        "the cluster's signature does not match the secret of token {id}: the token was mistyped or replaced"
     )]
     TokenSignature { id: String },
     #[error("the cluster publishes no cluster-info for joining nodes: {why}")]
@@ -348,7 +348,8 @@ pub enum AgentError {
     )]
     NameTaken { name: String },
     #[error(
-        "{name:?} cannot name a node: choose a DNS name of lower-case letters, digits, '-' and '.' with --name"
+        "{name:?} is not a valid node name: choose a DNS name of lower-case letters, digits, '-' and '.' \
+         with --name"
     )]
     NameInvalid { name: String },
     #[error("the certificate request {name} was denied: {why}")]
@@ -359,17 +360,19 @@ pub enum AgentError {
     NotApproved { name: String, minutes: u64 },
     #[error("the proxy is not an address such as http://[USER:PASSWORD@]HOST:PORT")]
     ProxyForm,
-    #[error("{} is no kubelet's kubeconfig: it has no usable {what}", path.display())]
+    #[error("{} is not a kubelet's kubeconfig: it has no usable {what}", path.display())]
     Kubeconfig { path: PathBuf, what: &'static str },
     #[error("an agent is running in {} already", folder.display())]
     Running { folder: PathBuf, pid: Option<rustix::process::Pid> },
-    #[error("no node has joined with {}: name its folder with --data", folder.display())]
+    #[error("no node has joined with {}: specify its directory with --data", folder.display())]
     NotJoined { folder: PathBuf },
-    #[error("pod {pod} has no controller to make it again elsewhere: delete it, or leave with --no-drain")]
+    #[error(
+        "pod {pod} has no controller to recreate it on another node: delete it, or leave with --no-drain"
+    )]
     BarePod { pod: String },
     #[error("pod {pod} is still here ({why}); the node stays, cordoned: try again, or leave with --no-drain")]
     NotDrained { pod: String, why: String },
-    #[error("pods cannot be removed")]
+    #[error("failed to remove pods")]
     Cri(#[from] node_runtime::CriError),
     #[error("{what} failed")]
     Api {
@@ -377,25 +380,25 @@ pub enum AgentError {
         #[source]
         cause: kube::Error,
     },
-    #[error("certificates")]
+    #[error("certificate operation failed")]
     Pki(#[from] base_net::pki::PkiError),
-    #[error("TLS")]
+    #[error("failed to configure TLS")]
     Tls(#[from] base_net::tls::TlsError),
     #[error("{what} is not usable: {why}")]
     Certificate { what: &'static str, why: String },
-    #[error("network")]
+    #[error("failed to set up the node network")]
     Network(#[from] node_network::node::NodeNetworkError),
-    #[error("pod network")]
+    #[error("failed to set up the pod network")]
     Underlay(#[from] UnderlayError),
     #[error(transparent)]
     Cni(#[from] node_network::cni::CniError),
-    #[error("cgroups")]
+    #[error("failed to set up cgroups")]
     Cgroups(#[from] node_network::cgroups::CgroupError),
-    #[error("command")]
+    #[error("failed to run a command")]
     Command(#[from] node_network::CommandError),
-    #[error("container runtime")]
+    #[error("failed to start the container runtime")]
     Containerd(#[from] node_runtime::ContainerdError),
-    #[error("kubelet")]
+    #[error("failed to start the kubelet")]
     Kubelet(#[from] node_kubelet::KubeletError),
     #[error("{what} cannot listen on {address}")]
     Listen {
@@ -425,7 +428,10 @@ mod tests {
         assert_eq!(NodeConfig::read(&path).unwrap(), config);
         let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&path).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
-        assert!(!format!("{config:?}").contains("0123456789abcdef"), "a secret in a log");
+        assert!(
+            !format!("{config:?}").contains("0123456789abcdef"),
+            "debug output contains the token's secret"
+        );
 
         std::fs::write(&path, "name: a\nnonsense: 1\n").unwrap();
         assert!(matches!(NodeConfig::read(&path), Err(AgentError::Config { .. })));

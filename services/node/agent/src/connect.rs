@@ -175,7 +175,7 @@ impl Connector {
     }
 
     pub async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
-        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "no connection in time");
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
         let tcp = self.target.connect();
         let tcp = tokio::time::timeout(CONNECT_PATIENCE, tcp).await.map_err(timed_out)??;
         tcp.set_nodelay(true)?;
@@ -188,16 +188,18 @@ impl Connector {
         let stream = self.connect().await?;
         match stream.get_ref().1.alpn_protocol() {
             Some(b"h2") => Ok(Box::new(stream)),
-            _ => Err(io::Error::new(io::ErrorKind::Unsupported, "the server does not speak HTTP/2")),
+            _ => Err(io::Error::new(io::ErrorKind::Unsupported, "the server does not support HTTP/2")),
         }
     }
 
     /// A Kubernetes client over connections of this kind, with a bearer token if given.
     pub fn client(&self, bearer: Option<&str>) -> Result<kube::Client, AgentError> {
-        let header =
-            bearer.map(|token| HeaderValue::from_str(&format!("Bearer {token}"))).transpose().map_err(
-                |_| AgentError::TokenForm { given: "(with characters no header may have)".to_owned() },
-            )?;
+        let header = bearer
+            .map(|token| HeaderValue::from_str(&format!("Bearer {token}")))
+            .transpose()
+            .map_err(|_| AgentError::TokenForm {
+                given: "(contains characters that are invalid in a header)".to_owned(),
+            })?;
         Ok(self.client_with(header.map(|value| (http::header::AUTHORIZATION, value))))
     }
 

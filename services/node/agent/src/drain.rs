@@ -35,7 +35,7 @@ pub async fn drain(client: &kube::Client, node: &str, patience: Duration) -> Res
     let mut cordoned = false;
     loop {
         let listed = pods.list(&here).await;
-        let listed = listed.map_err(failed("listing this node's pods (--no-drain does without)"))?;
+        let listed = listed.map_err(failed("listing this node's pods (--no-drain skips this)"))?;
         if let Some(bare) = listed.iter().find(|pod| step(pod) == Step::Refuse) {
             return Err(AgentError::BarePod { pod: full_name(bare) });
         }
@@ -55,7 +55,7 @@ pub async fn drain(client: &kube::Client, node: &str, patience: Duration) -> Res
                 Step::Await => None,
             };
             if why.is_some() || staying.is_none() {
-                staying = Some((full_name(pod), why.unwrap_or_else(|| "it is still ending".to_owned())));
+                staying = Some((full_name(pod), why.unwrap_or_else(|| "it is still terminating".to_owned())));
             }
         }
         match staying {

@@ -169,7 +169,7 @@ fn remove_companions_files(config: &NodeConfig) -> Result<(), AgentError> {
 fn check(path: &Path, removed: io::Result<()>) -> Result<(), AgentError> {
     match removed {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-            Err(AgentError::File { what: "what the node left in", path: path.to_owned(), cause })
+            Err(AgentError::File { what: "the node's leftover files in", path: path.to_owned(), cause })
         }
         _ => Ok(()),
     }

@@ -67,13 +67,13 @@ pub async fn run(
                     stop.cancelled().await;
                 }
             }
-            info!(node = %config.name, "node stops");
+            info!(node = %config.name, "stopping node");
             agent.stop(&tasks).await;
             Ok(())
         }
     };
     if !tasks.stop(PART_PATIENCE).await {
-        warn!("some parts of the node did not stop in time");
+        warn!("timed out waiting for some node components to stop");
     }
     result
 }
@@ -86,7 +86,7 @@ pub async fn stop_signal(with_parent: bool) {
         match signal(kind) {
             Ok(mut signals) => drop(signals.recv().await),
             Err(error) => {
-                warn!(%error, "signals cannot be received");
+                warn!(%error, "failed to install signal handler");
                 std::future::pending::<()>().await;
             }
         }
@@ -187,15 +187,15 @@ impl Agent {
         let patience = CONTAINER_GRACE + PART_PATIENCE;
         match tokio::time::timeout(patience, self.kubelet.stop_pods(CONTAINER_GRACE)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => warn!(%error, "some pods did not stop"),
-            Err(_) => warn!("pods did not stop in time"),
+            Ok(Err(error)) => warn!(%error, "failed to stop some pods"),
+            Err(_) => warn!("timed out waiting for pods to stop"),
         }
         self.containerd.stop().await;
         tasks.stop(PART_PATIENCE).await;
         sweep(&self.config).await;
         cgroups::sweep(&self.config.cgroup_root()).await;
         if let Err(error) = network::clean().await {
-            warn!(%error, "some network rules stay behind");
+            warn!(%error, "failed to remove some network rules");
         }
     }
 }
@@ -250,11 +250,11 @@ pub(crate) async fn sweep(config: &NodeConfig) {
     let folders: Vec<&std::path::Path> = folders.iter().map(PathBuf::as_path).collect();
     match node_runtime::sweep(&runtime.socket, &folders).await {
         Ok(0) => {}
-        Ok(ended) => info!(ended, "processes of an earlier run ended"),
-        Err(error) => warn!(%error, "an earlier run could not be swept"),
+        Ok(ended) => info!(ended, "killed processes left by an earlier run"),
+        Err(error) => warn!(%error, "failed to clean up after an earlier run"),
     }
     if let Err(error) = cni::forget_addresses(&config.data_dir.join("cni/state")) {
-        warn!(%error, "addresses of gone pods stay reserved");
+        warn!(%error, "failed to release the addresses of removed pods");
     }
 }
 
@@ -263,7 +263,7 @@ async fn warn_of_skew(client: &kube::Client, target: &Target) {
     match join::check_clock(client, target).await {
         Ok(()) => {}
         Err(error @ AgentError::Skew { .. }) => warn!("{error}"),
-        Err(error) => info!(%error, "the API server does not answer yet"),
+        Err(error) => info!(%error, "the API server is not reachable yet"),
     }
 }
 

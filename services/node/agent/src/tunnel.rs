@@ -99,7 +99,7 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                warn!(%error, "accepting a connection to the Service kubernetes failed");
+                warn!(%error, "failed to accept a connection to the Service kubernetes");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -107,7 +107,7 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
         let Some(slot) = slots.take(from.ip()) else {
             if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
                 warned = Some(Instant::now());
-                warn!(pod = %from.ip(), "a pod has its share of connections to the Service kubernetes");
+                warn!(pod = %from.ip(), "a pod has reached its limit of connections to the Service kubernetes");
             }
             continue;
         };
@@ -121,10 +121,10 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
             match tunnel.dial(APISERVER).await {
                 Ok(remote) => {
                     if let Err(error) = base_net::relay(stream, remote).await {
-                        debug!(%error, "connection of a pod to the API server was cut");
+                        debug!(%error, "failed to relay a pod's connection to the API server");
                     }
                 }
-                Err(error) => debug!(%error, "no way to the API server for a pod"),
+                Err(error) => debug!(%error, "failed to connect a pod to the API server"),
             }
         });
     }

@@ -61,7 +61,7 @@ impl Csi {
         one.publish(context).await?;
         // The pod can work with the old size; `maintain` tries again and tells its owner.
         if let Err(error) = one.expand(source).await {
-            tracing::warn!(volume = one.volume.name, %error, "file system keeps its size for now");
+            tracing::warn!(volume = one.volume.name, %error, "failed to expand file system; will retry");
         }
         Ok(Published {
             path: one.folder.join(TARGET),

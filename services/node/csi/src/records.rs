@@ -62,7 +62,7 @@ impl Records {
                 match fs::read(folder.join(FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
                     Ok(record) => drop(by_folder.insert(folder, record)),
                     Err(error) => {
-                        tracing::warn!(folder = %folder.display(), %error, "CSI volume has no record")
+                        tracing::warn!(folder = %folder.display(), %error, "failed to read the record of a CSI volume")
                     }
                 }
             }
@@ -91,7 +91,10 @@ impl Records {
             Some(known) if known == *record => return Ok(()),
             // An inline volume that is named like one of the pod's PersistentVolumes.
             Some(known) if known.unique_name() != record.unique_name() => {
-                return Err(CsiError::Unmet(format!("its folder is taken by {}", known.unique_name())));
+                return Err(CsiError::Unmet(format!(
+                    "the volume's directory is already used by {}",
+                    known.unique_name()
+                )));
             }
             _ => {}
         }

@@ -65,7 +65,7 @@ impl Csi {
                 });
             }
             if let Err(error) = self.catch_up().await {
-                tracing::debug!(%error, "the cluster does not know of CSI drivers and volumes yet");
+                tracing::debug!(%error, "failed to report CSI drivers and volumes; will retry");
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -79,7 +79,7 @@ impl Csi {
                 Ok(Err(error)) => error.to_string(),
                 Err(late) => late.to_string(),
             };
-            tracing::warn!(socket = %socket.display(), error, "plug-in is not registered");
+            tracing::warn!(socket = %socket.display(), error, "failed to register plug-in");
             self.forget(&socket, &*others).await;
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY_MAX);
@@ -131,7 +131,7 @@ impl Csi {
         let told = plugin.notify_registration_status(status).await;
         added?;
         told.map_err(CsiError::of_call("NotifyRegistrationStatus"))?;
-        tracing::info!(driver = info.name, kind = info.r#type, "plug-in is registered");
+        tracing::info!(driver = info.name, kind = info.r#type, "registered plug-in");
         Ok(())
     }
 }
@@ -161,10 +161,10 @@ fn check(info: &PluginInfo) -> Result<(), String> {
         return Err(format!("no handler registered for plugin type: {}", info.r#type));
     }
     if !name.starts_with(|first: char| first.is_ascii_alphanumeric()) || name.contains('/') {
-        return Err(format!("{name:?} is no name of a driver"));
+        return Err(format!("invalid driver name {name:?}"));
     }
     if !info.supported_versions.iter().any(|one| one.trim_start_matches('v').starts_with("1.")) {
-        return Err(format!("driver {name} supports no version 1.x of CSI"));
+        return Err(format!("driver {name} does not support CSI version 1.x"));
     }
     Ok(())
 }

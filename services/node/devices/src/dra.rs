@@ -102,7 +102,7 @@ impl Drivers {
         for name in claim_names(pod)? {
             let api = Api::<ResourceClaim>::namespaced(self.client.clone(), namespace);
             let read = async { anyhow::Ok(tokio::time::timeout(READ_WITHIN, api.get(name)).await??) };
-            let found = read.await.with_context(|| format!("cannot read ResourceClaim {name}"))?;
+            let found = read.await.with_context(|| format!("failed to read ResourceClaim {name}"))?;
             let status = found.status.unwrap_or_default();
             ensure!(
                 status.reserved_for.iter().flatten().any(|one| one.uid == uid),
@@ -194,7 +194,7 @@ impl Drivers {
                 return;
             }
             let Err(error) = slices.delete_collection(&DeleteParams::default(), &own).await else { return };
-            tracing::warn!(driver, %error, "ResourceSlices of a driver that is gone stay for now");
+            tracing::warn!(driver, %error, "failed to delete the ResourceSlices of an unregistered driver; will retry");
         }
     }
 
@@ -228,7 +228,7 @@ impl Use {
 }
 
 fn outcome<T>(mut by_uid: BTreeMap<String, T>, claim: &Claim) -> Result<T> {
-    by_uid.remove(&claim.uid).context("the driver's answer leaves the claim out")
+    by_uid.remove(&claim.uid).context("the driver's response does not include the claim")
 }
 
 /// Of all the pod's ResourceClaims, with the one that the scheduler made for extended resources (KEP-5004).

@@ -128,7 +128,7 @@ struct SpecMount {
 impl Edits {
     fn apply(self, config: &mut ContainerConfig) -> Result<()> {
         if let Some(other) = self.others.keys().next() {
-            bail!("they have {other}");
+            bail!("unsupported container edit: {other}");
         }
         for (key, value) in self.env.iter().filter_map(|pair| pair.split_once('=')) {
             config.envs.retain(|own| own.key != key);
@@ -171,7 +171,10 @@ fn read_spec(path: &Path) -> Option<Spec> {
     path.extension().filter(|ending| *ending == "json" || *ending == "yaml")?;
     path.metadata().ok().filter(|file| file.is_file() && file.len() <= SPEC_BYTES_MAX)?;
     let spec = serde_yaml::from_slice(&fs::read(path).ok()?);
-    spec.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "no CDI specification")).ok()
+    spec.inspect_err(
+        |error| tracing::warn!(path = %path.display(), %error, "failed to parse CDI specification"),
+    )
+    .ok()
 }
 
 #[cfg(test)]
@@ -198,7 +201,7 @@ mod tests {
                 "{mounts: [{containerPath: /b, options: [bind, noexec]}]}",
                 "/b is not a plain bind mount",
             ),
-            ("one", "{hooks: [{path: /bin/x}]}", "they have hooks"),
+            ("one", "{hooks: [{path: /bin/x}]}", "unsupported container edit: hooks"),
             ("two", "{}", "unresolvable CDI devices a.com/gpu=one"),
         ] {
             let spec = format!(

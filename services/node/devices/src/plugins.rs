@@ -65,7 +65,7 @@ impl Plugins {
     pub fn add(self: &Arc<Self>, resource: &str, socket: PathBuf, versions: &[String]) -> Result<()> {
         ensure!(
             versions.iter().any(|one| one == "v1beta1"),
-            "of the API's versions only v1beta1 is supported"
+            "only version v1beta1 of the device plug-in API is supported"
         );
         ensure!(is_extended(resource), "the ResourceName {resource:?} is invalid");
         ensure!(self.offers(resource) || self.names.read().len() < RESOURCES_MAX, "too many resources");
@@ -76,7 +76,7 @@ impl Plugins {
         self.tasks.spawn(async move {
             let life = async {
                 let error = plugins.follow(&resource, &socket).await.err().map(|error| format!("{error:#}"));
-                tracing::warn!(resource, error, "device plug-in is gone");
+                tracing::warn!(resource, error, "device plug-in disconnected");
                 plugins.update(&resource, |known| known.healthy = None);
                 tokio::time::sleep(CAPACITY_LINGERS).await;
                 plugins.update(&resource, |known| known.capacity = 0);
@@ -153,7 +153,10 @@ impl Plugins {
         let connection = Connection::open(&self.plugin(resource)?.0)?;
         let request = IdsByContainer { containers: vec![DeviceIds { ids: ids.to_vec() }] };
         let mut given = answer(DevicePluginClient::new(connection.channel()).allocate(request)).await?;
-        given.containers.pop().with_context(|| format!("an empty answer from the plug-in of {resource}"))
+        given
+            .containers
+            .pop()
+            .with_context(|| format!("empty response from the device plug-in of {resource}"))
     }
 
     /// Before each start of a container. Fails until the plug-in has shown itself to this kubelet: after a reboot,

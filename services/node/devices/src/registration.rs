@@ -55,7 +55,9 @@ pub(crate) async fn serve(mut tried: io::Result<UnixListener>, plugins: Arc<Plug
     let listener = loop {
         match tried {
             Ok(listener) => break listener,
-            Err(error) => tracing::warn!(%error, "device plug-ins cannot register yet"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to listen for device plug-in registrations; will retry")
+            }
         }
         tokio::time::sleep(LISTEN_AGAIN_AFTER).await;
         tried = listen(&plugins.folder);
@@ -118,7 +120,7 @@ impl Registration for Desk {
         let RegisterRequest { version, endpoint, resource_name } = request.into_inner();
         if endpoint.contains('/') {
             return Err(Status::invalid_argument(
-                "the endpoint must be the name of a socket beside the kubelet's",
+                "the endpoint must be the name of a socket in the kubelet's device plug-in directory",
             ));
         }
         let added = self.0.add(&resource_name, self.0.folder.join(endpoint), &[version]);

@@ -131,7 +131,7 @@ impl Dns {
         let request = match Message::from_vec(bytes) {
             Ok(request) => request,
             Err(error) => {
-                debug!(%error, "not a DNS message");
+                debug!(%error, "failed to parse DNS message");
                 let id = u16::from_be_bytes([*bytes.first()?, *bytes.get(1)?]);
                 // An answer to what may itself be an answer would let two servers shout at each other.
                 let is_query = bytes.get(2)? & 0x80 == 0;
@@ -244,7 +244,7 @@ impl BoundDns {
     pub async fn run(self, stop: CancellationToken) {
         let tasks = TaskTracker::new();
         if let Ok(address) = self.local_addr() {
-            info!(%address, "cluster DNS answers");
+            info!(%address, "cluster DNS is listening");
         }
         tokio::select! {
             () = stop.cancelled() => {}
@@ -264,7 +264,7 @@ async fn serve_udp(dns: &Dns, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
             Ok(received) => received,
             // What a client's ICMP error leaves on the socket; the socket itself is fine.
             Err(error) => {
-                debug!(%error, "receiving a question failed");
+                debug!(%error, "failed to receive DNS query");
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 continue;
             }
@@ -275,7 +275,7 @@ async fn serve_udp(dns: &Dns, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
             if let Some(answer) = dns.respond(from.ip(), &question, false).await
                 && let Err(error) = socket.send_to(&answer, from).await
             {
-                debug!(%error, %from, "answer was not sent");
+                debug!(%error, %from, "failed to send DNS response");
             }
             drop(slot);
         });
@@ -288,7 +288,7 @@ async fn serve_tcp(dns: &Dns, listener: &TcpListener, tasks: &TaskTracker, stop:
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                warn!(%error, "accepting a DNS connection failed");
+                warn!(%error, "failed to accept DNS connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }

@@ -82,7 +82,7 @@ async fn over_udp(server: SocketAddr, question: &Message) -> Message {
     socket.send(&question.to_vec().unwrap()).await.unwrap();
     let mut buffer = vec![0; 4096];
     let received = tokio::time::timeout(std::time::Duration::from_secs(10), socket.recv(&mut buffer));
-    let len = received.await.expect("no answer").unwrap();
+    let len = received.await.expect("no response").unwrap();
     Message::from_vec(&buffer[..len]).unwrap()
 }
 
@@ -187,7 +187,7 @@ async fn the_specification_row_by_row() {
         assert_eq!(answer.metadata.id, 4711);
         if said == "NXDOMAIN" || said == "NOERROR" {
             let authority: Vec<RecordType> = answer.authorities.iter().map(Record::record_type).collect();
-            assert_eq!(authority, [SOA], "{name} {kind} has to say how long to remember it");
+            assert_eq!(authority, [SOA], "{name} {kind} must include an SOA record for negative caching");
             assert!(answer.metadata.authoritative);
         }
     }
@@ -364,7 +364,11 @@ async fn settings_say_who_is_asked_and_for_how_long_answers_hold() {
     assert_eq!(ask("web.shop.svc.cluster.local.").await.answers[0].ttl, 17);
     world
         .slice(&slice("idle", (0..200).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect()));
-    assert_eq!(ask("idle.shop.svc.org.").await.answers.len(), 200, "what UDP cuts is fetched over TCP");
+    assert_eq!(
+        ask("idle.shop.svc.org.").await.answers.len(),
+        200,
+        "a truncated UDP response is retried over TCP"
+    );
 
     world.service_gone("shop", "web");
     assert_eq!(say(&ask("web.shop.svc.org.").await), "NOERROR | 10.96.0.5");

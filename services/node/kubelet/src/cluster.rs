@@ -52,7 +52,7 @@ impl Cluster {
             let mut watch = std::pin::pin!(watch);
             while let Some(event) = watch.next().await {
                 if let Err(error) = event {
-                    tracing::debug!(error = %error, "watch of services starts again");
+                    tracing::debug!(error = %error, "failed to watch Services; restarting the watch");
                 }
             }
         });
@@ -79,7 +79,7 @@ impl Cluster {
         while let Some(version) = versions.next().await {
             match version {
                 Ok(node) => drop(self.node.send_replace(Some(Arc::new(node)))),
-                Err(error) => tracing::debug!(%error, "watch of the Node starts again"),
+                Err(error) => tracing::debug!(%error, "failed to watch the Node; restarting the watch"),
             }
         }
     }
@@ -87,7 +87,9 @@ impl Cluster {
     /// The services of the cluster. Waits a moment for the first list, so that no container misses them.
     pub async fn services(&self) -> Vec<Arc<Service>> {
         if tokio::time::timeout(Duration::from_secs(5), self.services.wait_until_ready()).await.is_err() {
-            tracing::warn!("services are not known yet: containers start without their variables");
+            tracing::warn!(
+                "Services have not synced yet: containers start without service environment variables"
+            );
         }
         self.services.state()
     }
@@ -196,10 +198,10 @@ impl Cluster {
         let answer = answer.map_err(|error| {
             format!("failed to fetch token: {}", crate::translate::container::chain(&error))
         })?;
-        let status = answer.status.ok_or("failed to fetch token: the answer has no status")?;
+        let status = answer.status.ok_or("failed to fetch token: the response has no status")?;
         let token = status.token.filter(|token| !token.is_empty());
         let (Some(token), Some(expires)) = (token, status.expiration_timestamp) else {
-            return Err("failed to fetch token: the answer has no token".to_owned());
+            return Err("failed to fetch token: the response has no token".to_owned());
         };
         Ok(Token { token, issued: now, expires: expires.0 })
     }

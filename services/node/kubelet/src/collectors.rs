@@ -34,7 +34,7 @@ pub fn link(root: &Path, pod: &Pod, container: &str, attempt: u32, id: &str) -> 
         // A name that was cut short may be that of the container before.
         let _ = fs::remove_file(&path);
         if let Err(error) = std::os::unix::fs::symlink(target, &path) {
-            tracing::warn!(path = %path.display(), %error, "log is not linked");
+            tracing::warn!(path = %path.display(), %error, "failed to create log symlink");
         }
     }
     path

@@ -102,7 +102,7 @@ impl Events {
         if self.queue.try_send(key).is_err()
             && self.dropped.fetch_add(1, Ordering::Relaxed).is_multiple_of(100)
         {
-            tracing::warn!("events are dropped: the API server does not take them fast enough");
+            tracing::warn!("dropping events: the API server is not accepting them fast enough");
         }
     }
 }
@@ -135,7 +135,7 @@ async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mp
                 known.insert(key, Known { name, count: 1, told: now });
             }
             // A namespace that ends takes no events, an API server that is away will not miss this one.
-            Err(error) => tracing::debug!(reason = key.reason, %error, "event was not taken"),
+            Err(error) => tracing::debug!(reason = key.reason, %error, "failed to create Event"),
         }
     }
 }

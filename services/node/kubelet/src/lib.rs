@@ -60,25 +60,25 @@ pub use server::ServerError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum KubeletError {
-    #[error("{} is not usable", path.display())]
+    #[error("failed to access {}", path.display())]
     Folder {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("the container runtime at {} is not usable", socket.display())]
+    #[error("failed to use the container runtime at {}", socket.display())]
     Runtime {
         socket: PathBuf,
         #[source]
         cause: CriError,
     },
-    #[error("machine settings: {0}")]
+    #[error("invalid machine settings: {0}")]
     Settings(&'static str),
     #[error("{0:#}")]
     Hardware(anyhow::Error),
-    #[error("image credential providers: {0:#}")]
+    #[error("failed to load image credential providers: {0:#}")]
     CredentialProviders(anyhow::Error),
-    #[error("cgroups are not usable")]
+    #[error("failed to set up cgroups")]
     Cgroups(#[source] io::Error),
     #[error(transparent)]
     Server(#[from] ServerError),
@@ -119,10 +119,10 @@ impl Kubelet {
         let cgroups = Cgroups::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
         // Refused while pods of an earlier run use more; eviction sees to them.
         if let Err(error) = cgroups.hold_all(&config.machine.for_pods(&config.capacity)) {
-            tracing::warn!(%error, "pods are not held to the node's allocatable");
+            tracing::warn!(%error, "failed to limit the pods cgroup to the node's allocatable");
         }
         let resolv_conf = std::fs::read_to_string(&config.resolv_conf).unwrap_or_else(|cause| {
-            tracing::warn!(path = %config.resolv_conf.display(), %cause, "no resolver configuration for pods");
+            tracing::warn!(path = %config.resolv_conf.display(), %cause, "failed to read the resolver configuration for pods");
             String::new()
         });
 
@@ -219,7 +219,7 @@ impl Kubelet {
         let containers = cri.list_containers(HashMap::new()).await?;
         futures::future::join_all(containers.iter().map(|one| async {
             if let Err(error) = cri.stop_container(&one.id, grace_s).await {
-                tracing::warn!(id = one.id, %error, "container does not stop");
+                tracing::warn!(id = one.id, %error, "failed to stop container");
             }
         }))
         .await;
@@ -230,11 +230,11 @@ impl Kubelet {
         let uids = sandboxes.iter().filter_map(|one| one.labels.get(lifecycle::observed::label::POD_UID));
         for uid in uids {
             if let Err(error) = self.shared.volumes.tear_down(uid) {
-                tracing::warn!(uid, %error, "volumes stay mounted");
+                tracing::warn!(uid, %error, "failed to tear down volumes");
             }
         }
         if let Err(error) = self.shared.cgroups.remove_all() {
-            tracing::warn!(%error, "cgroups stay");
+            tracing::warn!(%error, "failed to remove cgroups");
         }
         stopped.into_iter().collect()
     }

@@ -216,7 +216,7 @@ pub async fn tail(path: &Path, lines: usize, limit: usize) -> String {
     let reading = read(path, &wanted, || false, &to);
     // The channel holds all lines that are asked for, so reading does not wait for us.
     if let Err(error) = reading.await {
-        tracing::debug!(path = %path.display(), %error, "log is not readable");
+        tracing::debug!(path = %path.display(), %error, "failed to read log");
     }
     drop(to);
     let mut text = Vec::new();
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(written(&rest, 1024).await, nothing);
         std::fs::write(&path, format!("{LINES}ut F three\n")).unwrap();
         assert_eq!(written(&rest, 1024).await, [b"three\n".to_vec(), Vec::new()]);
-        assert_eq!(written(&Rest { path, from: 9999 }, 1024).await, nothing, "another file by now");
+        assert_eq!(written(&Rest { path, from: 9999 }, 1024).await, nothing, "the file has been replaced");
     }
 
     #[tokio::test]

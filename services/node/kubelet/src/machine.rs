@@ -100,12 +100,12 @@ impl MachineConfig {
         let (high, low) = (high.unwrap_or(85), low.unwrap_or(80));
         if self.system_reserved.cpu.as_ref().is_some_and(|cpu| quantity::milli(cpu).is_none_or(|cpu| cpu < 0))
         {
-            Err("systemReserved.cpu is no quantity")
+            Err("systemReserved.cpu must be a non-negative quantity")
         } else if !self.eviction_soft.keys().eq(self.eviction_soft_grace_period.keys()) {
             Err("evictionSoft and evictionSoftGracePeriod must name the same signals")
         } else if high > 100 || low >= high {
             Err(
-                "imageGCLowThresholdPercent must be less than imageGCHighThresholdPercent, and that 100 at most",
+                "imageGCLowThresholdPercent must be less than imageGCHighThresholdPercent, which must be at most 100",
             )
         } else if self.shutdown_grace_period_critical_pods > self.shutdown_grace_period {
             Err("shutdownGracePeriodCriticalPods must not be longer than shutdownGracePeriod")

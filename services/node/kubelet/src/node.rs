@@ -55,7 +55,7 @@ pub async fn register(shared: &Shared) -> String {
         match try_register(&nodes, &shared.config).await {
             Ok(uid) => return uid,
             Err(error) => {
-                tracing::warn!(error = chain(&error), "node is not registered yet, trying on");
+                tracing::warn!(error = chain(&error), "failed to register node; retrying");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
@@ -155,11 +155,11 @@ pub async fn keep_status(shared: Arc<Shared>, kubelet_port: u16, ready: watch::S
                     told = Some((status, at));
                 }
                 Err(kube::Error::Api(answer)) if answer.code == 404 => {
-                    tracing::warn!("the Node object is gone, registering again");
+                    tracing::warn!("the Node object was deleted; registering again");
                     register(&shared).await;
                     told = None;
                 }
-                Err(error) => tracing::warn!(error = chain(&error), "node status is not taken, trying on"),
+                Err(error) => tracing::warn!(error = chain(&error), "failed to update node status; retrying"),
             }
         }
         let pause = if is_ready && told.is_some() { LOOK_EVERY } else { LOOK_EVERY_UNTIL_READY };
@@ -219,7 +219,7 @@ pub async fn keep_lease(shared: Arc<Shared>, node_uid: String) {
                 Duration::from_millis(100)
             }
             Err(error) => {
-                tracing::warn!(error = chain(&error), "lease is not renewed, trying on");
+                tracing::warn!(error = chain(&error), "failed to renew node lease; retrying");
                 RENEW_AGAIN_AFTER
             }
         };

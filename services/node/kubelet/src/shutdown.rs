@@ -51,7 +51,7 @@ pub async fn run(shared: &Shared, pods: &Pods) {
             }
         };
         if tokio::time::timeout(period.unsigned_abs() + AFTERMATH, told).await.is_err() {
-            tracing::warn!(priority, "some pods have not ended within the shutdown's grace period");
+            tracing::warn!(priority, "timed out waiting for pods to terminate during shutdown");
         }
     }
 }

@@ -90,7 +90,7 @@ impl LocalNode {
             let archive = images::demo_of_this_machine(version).await?;
             archive
                 .write_to(&images_dir)
-                .with_context(|| format!("cannot write {}", images_dir.display()))?;
+                .with_context(|| format!("failed to write {}", images_dir.display()))?;
         }
         let place = host.add_node(self.number).await?;
         let address = IpAddr::V4(place.address);

@@ -26,7 +26,7 @@ pub fn of_node(run_id: &RunId, node: &str) -> String {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("cgroup folder {} cannot be prepared", path.display())]
+#[error("failed to prepare cgroup directory {}", path.display())]
 pub struct CgroupError {
     path: PathBuf,
     #[source]
@@ -82,7 +82,7 @@ fn delegate(parent: &Path) -> io::Result<()> {
     let available = std::fs::read_to_string(parent.join("cgroup.controllers"))?;
     for controller in available.split_whitespace() {
         if let Err(error) = std::fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}")) {
-            warn!(controller, folder = %parent.display(), %error, "controller is not available to pods");
+            warn!(controller, folder = %parent.display(), %error, "failed to enable cgroup controller for pods");
         }
     }
     Ok(())
@@ -111,7 +111,7 @@ pub async fn sweep(cgroup: &str) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         if let Err(error) = remove(&folder) {
-            warn!(folder = %folder.display(), %error, "cgroup folder stays behind");
+            warn!(folder = %folder.display(), %error, "failed to remove cgroup directory");
         }
     }
 }

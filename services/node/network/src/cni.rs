@@ -20,13 +20,13 @@ const PLUGINS: [&str; 5] = ["ptp", "host-local", "portmap", "bandwidth", "loopba
 pub enum CniError {
     #[error("CNI plug-in {plugin} is missing in {}: `apt-get install containernetworking-plugins`", folder.display())]
     MissingPlugin { plugin: &'static str, folder: PathBuf },
-    #[error("{} cannot be written", path.display())]
+    #[error("failed to write {}", path.display())]
     Write {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("CNI configuration {} is broken: {why}", path.display())]
+    #[error("CNI configuration {} is invalid: {why}", path.display())]
     Broken { path: PathBuf, why: String },
 }
 
@@ -86,7 +86,7 @@ pub fn check_folder(conf_dir: &Path) -> Result<(), CniError> {
     if has_plugins || parsed["type"].is_string() {
         Ok(())
     } else {
-        Err(broken("no plug-in in it".to_owned()))
+        Err(broken("it lists no plug-ins".to_owned()))
     }
 }
 
@@ -148,13 +148,13 @@ mod tests {
         for (file, text, why) in [
             ("10-a.conflist", good, None),
             ("10-a.conflist", "{", Some("EOF while parsing an object at line 1 column 1")),
-            ("10-a.conflist", "{}", Some("no plug-in in it")),
+            ("10-a.conflist", "{}", Some("it lists no plug-ins")),
             ("README", "anything", None),
         ] {
             let folder = tempfile::tempdir().unwrap();
             std::fs::write(folder.path().join(file), text).unwrap();
             let path = folder.path().join(file);
-            let expected = why.map(|why| format!("CNI configuration {} is broken: {why}", path.display()));
+            let expected = why.map(|why| format!("CNI configuration {} is invalid: {why}", path.display()));
             assert_eq!(check_folder(folder.path()).err().map(|error| error.to_string()), expected, "{text}");
         }
     }

@@ -10,7 +10,7 @@ use tokio::process::Command;
 pub enum CommandError {
     #[error("{program} is not installed (Debian package {package})")]
     Missing { program: String, package: &'static str },
-    #[error("{program} did not start")]
+    #[error("failed to start {program}")]
     Start {
         program: String,
         #[source]

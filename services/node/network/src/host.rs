@@ -27,21 +27,21 @@ const FIRST_NODE: u32 = 10;
 pub enum HostError {
     #[error("local nodes need root")]
     NotRoot,
-    #[error("no free /24 in {range} for the bridge of this run; other runs hold them all")]
+    #[error("no free /24 in {range} for the bridge of this run: all are in use")]
     NoRange { range: Subnet },
-    #[error("there is no bridge {bridge}: whoever was to make it is gone")]
+    #[error("bridge {bridge} does not exist: the process that creates it is not running")]
     NoBridge { bridge: String },
-    #[error("{index} is not a node number: at most {NODES_MAX} nodes per machine")]
+    #[error("node index {index} is out of range: at most {NODES_MAX} nodes per machine")]
     TooMany { index: u8 },
     #[error(transparent)]
     Command(#[from] CommandError),
-    #[error("{what} cannot be written")]
+    #[error("failed to set {what}")]
     Sysctl {
         what: &'static str,
         #[source]
         cause: io::Error,
     },
-    #[error("`ip -json` printed something else")]
+    #[error("failed to parse the output of `ip -json`")]
     Output(#[source] serde_json::Error),
 }
 
@@ -149,7 +149,7 @@ impl HostNetwork {
         if let Err(error) =
             run("ip", &["-n", &netns, "addr", "add", &ipv6, "dev", "eth0", "nodad"], None).await
         {
-            debug!(%error, "a local node has no IPv6 address");
+            debug!(%error, "failed to assign an IPv6 address to a local node");
         }
         Ok(NodeNetwork { netns, address, gateway: self.gateway, subnet: self.subnet })
     }
@@ -184,7 +184,7 @@ pub async fn sweep(run_id: &RunId) -> Result<(), HostError> {
     for line in run("ip", &["netns", "list"], None).await?.lines() {
         let name = line.split_whitespace().next().unwrap_or_default();
         if name.strip_prefix(&wanted).is_some_and(|rest| rest.parse::<u8>().is_ok()) {
-            debug!(netns = name, "sweeping");
+            debug!(netns = name, "removing network namespace");
             remove_netns(name).await?;
         }
     }
@@ -216,7 +216,7 @@ async fn remove_netns(netns: &str) -> Result<(), HostError> {
     }
     match run("ip", &["netns", "delete", netns], None).await {
         Err(error) if !error.said("No such file") => {
-            warn!(%error, "network namespace stays behind");
+            warn!(%error, "failed to remove network namespace");
             Err(error.into())
         }
         _ => Ok(()),

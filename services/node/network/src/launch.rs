@@ -22,19 +22,19 @@ use crate::host::{HostError, HostNetwork, NodeNetwork};
 
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
-    #[error("the network of node {index} cannot be made")]
+    #[error("failed to create the network of node {index}")]
     Network {
         index: u8,
         #[source]
         cause: HostError,
     },
-    #[error("log file {} cannot be opened", path.display())]
+    #[error("failed to open log file {}", path.display())]
     Log {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("nsenter does not start (Debian package util-linux)")]
+    #[error("failed to start nsenter (Debian package util-linux)")]
     Start(#[source] io::Error),
 }
 
@@ -101,7 +101,7 @@ impl LaunchedNode {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM); // gone already is fine
             if tokio::time::timeout(patience, self.child.wait()).await.is_err() {
-                tracing::warn!(node = self.index, "node does not stop; ending it by force");
+                tracing::warn!(node = self.index, "node did not stop in time; killing it");
                 let _ = self.child.kill().await;
             }
         }

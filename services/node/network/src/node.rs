@@ -20,7 +20,7 @@ const FEATURES: [(&str, &str); 7] = [
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeNetworkError {
-    #[error("{what} failed")]
+    #[error("failed to {what}")]
     System {
         what: String,
         #[source]
@@ -44,9 +44,10 @@ fn system(what: impl Into<String>) -> impl FnOnce(io::Error) -> NodeNetworkError
 pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
     if !has_own_namespaces() {
         return Err(NodeNetworkError::System {
-            what: "making this node's namespaces its own".to_owned(),
+            what: "isolate the node's namespaces".to_owned(),
             cause: io::Error::other(
-                "the process shares its parent's mounts, or cannot tell; start it by `roadstead up`",
+                "the process does not have its own mount and UTS namespaces, or they cannot be \
+                 inspected; start it with `roadstead up`",
             ),
         });
     }
@@ -55,17 +56,16 @@ pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
     // that mounts pods make with Bidirectional propagation are seen by the others.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
         .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none))
-        .map_err(|errno| system("taking over the mount namespace")(errno.into()))?;
+        .map_err(|errno| system("change the mount propagation of /")(errno.into()))?;
     mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=755"))
-        .map_err(|errno| system("mounting an own /run")(errno.into()))?;
-    std::fs::create_dir_all("/run/lock").map_err(system("making /run/lock"))?;
-    std::fs::create_dir_all("/run/netns").map_err(system("making /run/netns"))?;
-    std::fs::create_dir_all("/var/lib/cni").map_err(system("making /var/lib/cni"))?;
-    std::fs::create_dir_all(cache_dir).map_err(system(format!("making {}", cache_dir.display())))?;
+        .map_err(|errno| system("mount a private /run")(errno.into()))?;
+    std::fs::create_dir_all("/run/lock").map_err(system("create /run/lock"))?;
+    std::fs::create_dir_all("/run/netns").map_err(system("create /run/netns"))?;
+    std::fs::create_dir_all("/var/lib/cni").map_err(system("create /var/lib/cni"))?;
+    std::fs::create_dir_all(cache_dir).map_err(system(format!("create {}", cache_dir.display())))?;
     mount(Some(cache_dir), "/var/lib/cni", none, MsFlags::MS_BIND, none)
-        .map_err(|errno| system("binding /var/lib/cni")(errno.into()))?;
-    rustix::system::sethostname(name.as_bytes())
-        .map_err(|errno| system("setting the host name")(errno.into()))
+        .map_err(|errno| system("bind-mount /var/lib/cni")(errno.into()))?;
+    rustix::system::sethostname(name.as_bytes()).map_err(|errno| system("set the host name")(errno.into()))
 }
 
 /// Whether this process has other mounts and another host name than whoever started it.
@@ -86,7 +86,7 @@ fn has_own_namespaces() -> bool {
 /// kernel has what it takes.
 pub async fn prepare() -> Result<(), NodeNetworkError> {
     for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
-        std::fs::write(format!("/proc/sys/{key}"), value).map_err(system(format!("setting {key}")))?;
+        std::fs::write(format!("/proc/sys/{key}"), value).map_err(system(format!("set {key}")))?;
     }
     require(&FEATURES).await
 }

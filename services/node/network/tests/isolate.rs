@@ -32,7 +32,7 @@ async fn a_node_hides_nothing_from_the_machine_and_the_machine_nothing_it_needs(
     // None of it came out.
     assert!(!std::path::Path::new("/run/only-inside").exists());
     assert_ne!(rustix::system::uname().nodename().to_bytes(), b"node-of-a-test");
-    assert!(cache.path().join("in-the-cache").exists(), "CNI's cache is the node's own");
+    assert!(cache.path().join("in-the-cache").exists(), "the CNI cache must be in the node's directory");
 }
 
 async fn inside(cache: &std::path::Path) {
@@ -40,7 +40,7 @@ async fn inside(cache: &std::path::Path) {
     assert_eq!(rustix::system::uname().nodename().to_bytes(), b"node-of-a-test");
     std::fs::write("/run/only-inside", "").unwrap();
     std::fs::write("/var/lib/cni/in-the-cache", "").unwrap();
-    assert!(std::fs::read_dir("/sys/fs/cgroup").unwrap().count() > 0, "cgroups must stay in sight");
+    assert!(std::fs::read_dir("/sys/fs/cgroup").unwrap().count() > 0, "cgroups must stay visible");
     node::prepare().await.unwrap();
     let tables = node_network::run("nft", &["list", "tables"], None).await.unwrap();
     assert_eq!(tables, "");

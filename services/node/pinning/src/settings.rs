@@ -111,7 +111,7 @@ impl Machine {
         kept_memory_bytes: u64,
     ) -> Result<Machine, String> {
         if settings.cpu_manager_policy_options.values().any(|value| value.parse::<bool>().is_err()) {
-            return Err("cpuManagerPolicyOptions are \"true\" or \"false\"".into());
+            return Err("values of cpuManagerPolicyOptions must be \"true\" or \"false\"".into());
         }
         if settings.chooses_nodes() && topology.nodes.len() > NUMA_NODES_MAX {
             return Err(format!("memory and topology managers support {NUMA_NODES_MAX} NUMA nodes at most"));

@@ -158,7 +158,11 @@ impl TryFrom<serde_json::Map<String, Value>> for Selector {
 
     fn try_from(fields: serde_json::Map<String, Value>) -> Result<Selector, &'static str> {
         let known = fields.keys().all(|key| key == "matchLabels" || key == "matchExpressions");
-        serde_json::from_value(fields.into()).ok().filter(|_| known).map(Selector).ok_or("no label selector")
+        serde_json::from_value(fields.into())
+            .ok()
+            .filter(|_| known)
+            .map(Selector)
+            .ok_or("invalid label selector")
     }
 }
 

@@ -74,7 +74,7 @@ impl Enforcer {
             let wanted = compile(&self.cluster.lock());
             if let Some(wanted) = wanted {
                 if let Err(error) = nft::apply(&wanted.transaction(present.as_ref())).await {
-                    warn!(%error, "nft refused the rules of NetworkPolicies");
+                    warn!(%error, "failed to apply NetworkPolicy rules with nft");
                     if present.take().is_none() {
                         tokio::time::sleep(RETRY_AFTER).await;
                     }
@@ -89,7 +89,7 @@ impl Enforcer {
                     _ = check.tick(), if present.as_ref().is_some_and(|table| !table.is_empty()) => {}
                 }
                 if !nft::has_chain(TABLE, Chain::Forward.name()).await {
-                    warn!("somebody removed the rules of NetworkPolicies; building them anew");
+                    warn!("NetworkPolicy rules were removed externally; rebuilding them");
                     present = None;
                     break;
                 }

@@ -69,7 +69,9 @@ impl Lab {
     }
 
     fn wait(&self, done: impl Future<Output = ()> + Send) {
-        self.node.block_on(async { tokio::time::timeout(PATIENCE, done).await.expect("rules not in force") });
+        self.node.block_on(async {
+            tokio::time::timeout(PATIENCE, done).await.expect("timed out waiting for the rules to be applied")
+        });
     }
 
     /// These and no others, in the namespace x.
@@ -227,14 +229,14 @@ fn policies_allow_what_they_say_and_nothing_else() {
         lab.expect(claims);
         tables.insert(lab.node.sh("nft -j list tables"));
     }
-    assert_eq!(tables.len(), 1, "a change was refused, and the table built anew");
+    assert_eq!(tables.len(), 1, "an incremental update failed and the table was rebuilt");
     let names = json!([{"port": "admin"}, {"port": "web"}, {"port": "zabbix"}]);
     lab.policies(&[to_a(
         json!({"from": [{"podSelector": is_b}, {"namespaceSelector": in_y}], "ports": names}),
     )]);
     lab.expect("b>a r>a b!a:81 o!a");
     let rules = lab.node.sh("nft list ruleset").matches(" return ").count();
-    assert_eq!(rules, 4, "one for each peer and family, however many ports are named");
+    assert_eq!(rules, 4, "expected one rule per peer and family, regardless of the number of named ports");
     lab.policies(&[]);
     assert_eq!(lab.node.sh("nft list ruleset"), "");
 }

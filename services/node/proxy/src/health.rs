@@ -58,7 +58,7 @@ impl Answering {
                 }
                 Err(error) => {
                     if !said.contains(&port) {
-                        warn!(port, %error, "health checks of balancers cannot be answered");
+                        warn!(port, %error, "failed to listen for load balancer health checks");
                     }
                     self.taken.push(port);
                 }
@@ -76,7 +76,7 @@ async fn serve(listener: TcpListener, mut health: watch::Receiver<Health>) {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    debug!(%error, "accepting a health check failed");
+                    debug!(%error, "failed to accept a health check connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -166,7 +166,7 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("the port is still answered");
+        panic!("the port is still open");
     }
 
     #[tokio::test]

@@ -217,7 +217,7 @@ impl Proxy {
                 () = self.shared.wake.notified() => {}
                 _ = check.tick() => {
                     if in_kernel && !nft::has_chain(table, "services").await {
-                        warn!(table, "somebody removed the rules of Services; building them anew");
+                        warn!(table, "the Service rules were removed externally; rebuilding them");
                         in_kernel = false;
                     }
                 }
@@ -251,7 +251,7 @@ impl Proxy {
             None => nft::apply(&change.transaction(table)).await.map_err(std::io::Error::other),
         };
         applied
-            .inspect_err(|error| warn!(%error, "a change of Services was refused; building the rules anew"))
+            .inspect_err(|error| warn!(%error, "failed to apply a Service change; rebuilding all rules"))
             .is_ok()
     }
 
@@ -259,7 +259,7 @@ impl Proxy {
         let built = nft::apply(&rules.everything()).await;
         match &built {
             Ok(()) => self.check_flows(rules.datagrams()),
-            Err(error) => warn!(%error, "nft refused the rules of Services"),
+            Err(error) => warn!(%error, "failed to apply the Service rules"),
         }
         built.is_ok()
     }
@@ -276,7 +276,7 @@ impl Proxy {
             self.shared.wake_flows.notified().await;
             let targets = std::mem::take(&mut *self.shared.datagrams.lock());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || flows::forget_stale(&targets)).await {
-                warn!(%error, "UDP flows to endpoints that are gone cannot be ended (CONFIG_NF_CT_NETLINK)");
+                warn!(%error, "failed to delete UDP flows to removed endpoints (CONFIG_NF_CT_NETLINK)");
             }
             tokio::time::sleep(FLOWS_PAUSE).await;
         }

@@ -246,7 +246,7 @@ fn datagrams_of_one_socket_follow_the_endpoints_even_over_a_restart() {
     lab.proxy.service(&service(json!({})));
     lab.proxy.slice(&slice(&[here(A)]));
     lab.proxy.services_complete(&[("ns".to_owned(), "web".to_owned())].into());
-    assert_eq!(reached(&lab.outside, WEB), "b", "the old rules serve until everything is known");
+    assert_eq!(reached(&lab.outside, WEB), "b", "the old rules must serve until both lists are synced");
     lab.proxy.slices_complete(&[("ns".to_owned(), "web-1".to_owned())].into());
     flows.iter().for_each(|flow| lab.outside.expect_soon(flow, "a "));
 }

@@ -87,7 +87,7 @@ macro_rules! call {
             Err(_) => Err(CriError {
                 call: stringify!($name),
                 code: Code::DeadlineExceeded,
-                message: format!("no answer within {} s", timeout.as_secs()),
+                message: format!("no response within {} s", timeout.as_secs()),
             }),
         }
     }};
@@ -100,7 +100,7 @@ impl Cri {
             Endpoint::try_from(format!("unix://{}", socket.display())).map_err(|cause| CriError {
                 call: "connect",
                 code: Code::InvalidArgument,
-                message: format!("{} is no socket path: {cause}", socket.display()),
+                message: format!("{} is not a valid socket path: {cause}", socket.display()),
             })?;
         let channel = endpoint.connect_timeout(Duration::from_secs(5)).connect_lazy();
         Ok(Cri {
@@ -309,7 +309,7 @@ fn spec(image: &str) -> ImageSpec {
 }
 
 fn empty(call: &'static str) -> CriError {
-    CriError { call, code: Code::Internal, message: "the answer is empty".to_owned() }
+    CriError { call, code: Code::Internal, message: "the response is empty".to_owned() }
 }
 
 fn gone_is_fine(answer: Result<(), CriError>) -> Result<(), CriError> {

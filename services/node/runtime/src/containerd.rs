@@ -64,17 +64,17 @@ pub struct ContainerdConfig {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ContainerdError {
-    #[error("{} is not usable", path.display())]
+    #[error("failed to access {}", path.display())]
     Path {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("containerd does not start")]
+    #[error("failed to start containerd")]
     Spawn(#[source] io::Error),
-    #[error("containerd ended at once ({status}); its log {} ends with: {last_line}", log.display())]
+    #[error("containerd exited during startup ({status}); its log {} ends with: {last_line}", log.display())]
     Died { status: String, log: PathBuf, last_line: String },
-    #[error("containerd does not answer on {} within {} s", socket.display(), READY_WITHIN.as_secs())]
+    #[error("containerd did not respond on {} within {} s", socket.display(), READY_WITHIN.as_secs())]
     NotReady { socket: PathBuf },
 }
 
@@ -110,15 +110,17 @@ impl Containerd {
             tracing::info!("no CAP_SYS_RESOURCE: containers keep the agent's oom_score_adj");
         }
         if !facts.overlayfs {
-            tracing::info!(root = %config.root.display(), "no overlayfs here: images are copied, not layered");
+            tracing::info!(root = %config.root.display(), "overlayfs is unavailable: image layers will be copied");
         }
 
         // An agent that was killed leaves its containerd running, and that keeps the database to itself.
         let _ = tokio::time::timeout(SETTLED_WITHIN, until_settled(&config.socket)).await;
         match crate::sweep::end_daemons(&config.socket).await {
             Ok(0) => {}
-            Ok(_) => tracing::info!(socket = %config.socket.display(), "containerd of an earlier run ended"),
-            Err(cause) => tracing::warn!(%cause, "cannot look for a containerd of an earlier run"),
+            Ok(_) => {
+                tracing::info!(socket = %config.socket.display(), "killed containerd left by an earlier run")
+            }
+            Err(cause) => tracing::warn!(%cause, "failed to look for a containerd left by an earlier run"),
         }
         let mut child = spawn(&config)?;
         wait_ready(&config, &mut child).await?;
@@ -345,7 +347,7 @@ async fn supervise(mut child: Child, config: ContainerdConfig, stopping: Cancell
             () = stopping.cancelled() => return end(&mut child).await,
             status = child.wait() => {
                 let status = status.map_or_else(|cause| cause.to_string(), |status| status.to_string());
-                tracing::warn!(status, log = %config.log_file.display(), "containerd ended, starting it again");
+                tracing::warn!(status, log = %config.log_file.display(), "containerd exited; restarting it");
             }
         }
         loop {
@@ -355,7 +357,7 @@ async fn supervise(mut child: Child, config: ContainerdConfig, stopping: Cancell
             }
             match spawn(&config) {
                 Ok(started) => break child = started,
-                Err(error) => tracing::warn!(%error, "containerd does not start, trying on"),
+                Err(error) => tracing::warn!(%error, "failed to start containerd; retrying"),
             }
         }
     }
@@ -366,13 +368,13 @@ async fn end(child: &mut Child) {
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let pid = nix::unistd::Pid::from_raw(pid);
         if let Err(cause) = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM) {
-            tracing::debug!(%pid, %cause, "containerd is already gone");
+            tracing::debug!(%pid, %cause, "containerd has already exited");
         }
     }
     if tokio::time::timeout(STOP_WITHIN, child.wait()).await.is_err()
         && let Err(cause) = child.kill().await
     {
-        tracing::warn!(%cause, "containerd does not end");
+        tracing::warn!(%cause, "failed to kill containerd");
     }
 }
 

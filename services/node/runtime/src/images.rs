@@ -139,7 +139,7 @@ pub async fn demo_of_this_machine(version: u32) -> io::Result<Archive> {
     let listing = Command::new(BUSYBOX).arg("--list").output().await.map_err(missing)?;
     let applets: Vec<String> = String::from_utf8_lossy(&listing.stdout).lines().map(str::to_owned).collect();
     if !listing.status.success() || applets.is_empty() {
-        return Err(io::Error::other(format!("{BUSYBOX} --list names no applets")));
+        return Err(io::Error::other(format!("{BUSYBOX} --list returned no applets")));
     }
     demo(version, &binary, &applets)
 }

@@ -43,7 +43,7 @@ impl Importer {
         self.done.retain(|version| found.contains(version));
         for version in &found - &self.done {
             if let Err(reason) = self.import(&version.0).await {
-                tracing::warn!(file = %version.0.display(), reason, "image archive was not imported");
+                tracing::warn!(file = %version.0.display(), reason, "failed to import image archive");
                 if !self.containerd_answers().await {
                     return;
                 }
@@ -67,12 +67,12 @@ impl Importer {
         let mut command = Command::new("ctr");
         command.arg("--address").arg(&self.socket).args(["--namespace", "k8s.io", "images", "import"]);
         command.args(["--snapshotter", self.snapshotter]).arg(tar).stdin(Stdio::null()).kill_on_drop(true);
-        let output = command.output().await.map_err(|cause| format!("ctr does not start: {cause}"))?;
+        let output = command.output().await.map_err(|cause| format!("failed to start ctr: {cause}"))?;
         if output.status.success() {
             return Ok(());
         }
         let said = String::from_utf8_lossy(&output.stderr);
-        Err(said.trim().lines().next_back().unwrap_or("ctr failed without a word").to_owned())
+        Err(said.trim().lines().next_back().unwrap_or("ctr failed without output").to_owned())
     }
 
     async fn containerd_answers(&self) -> bool {

@@ -102,7 +102,7 @@ impl Cri {
             let _ = tokio::time::timeout(KILLED_WITHIN, tasks.wait(task())).await;
         }
         let outcome = tasks.delete(task()).await.map(drop);
-        tracing::info!(container_id, ?outcome, "ending the task of a start that was cut off");
+        tracing::info!(container_id, ?outcome, "killing the task left by an interrupted container start");
     }
 
     async fn view(&self, image: &str, view: &ImageView) -> Result<Vec<wire::Mount>, CriError> {

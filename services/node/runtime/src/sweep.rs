@@ -54,7 +54,7 @@ pub(crate) async fn end_stray_shims(socket: PathBuf) {
         let strays = stray_shims(&socket, |id| sandboxes.iter().any(|one| one.id == id)).unwrap_or_default();
         for (shim, sandbox) in strays.iter().filter(|stray| suspects.contains(*stray)) {
             let ended = kill(*shim, Signal::SIGKILL).is_ok();
-            tracing::info!(pid = %shim, sandbox, ended, "a shim has outlived its sandbox");
+            tracing::info!(pid = %shim, sandbox, ended, "killing a shim that has no sandbox");
         }
         suspects = strays;
     }
@@ -73,7 +73,7 @@ pub(crate) async fn end_daemons(socket: &Path) -> io::Result<usize> {
     let daemons = daemons_of(socket)?;
     for daemon in &daemons {
         if let Err(cause) = kill(*daemon, Signal::SIGKILL) {
-            tracing::debug!(pid = %daemon, %cause, "containerd is already gone");
+            tracing::debug!(pid = %daemon, %cause, "containerd has already exited");
         }
     }
     let deadline = tokio::time::Instant::now() + GONE_WITHIN;
@@ -88,7 +88,7 @@ pub(crate) fn unmount_below(folder: &Path) -> io::Result<()> {
     let table = std::fs::read_to_string("/proc/self/mountinfo")?;
     for point in mounts_below(&table, folder) {
         if let Err(cause) = nix::mount::umount2(point.as_str(), nix::mount::MntFlags::MNT_DETACH) {
-            tracing::warn!(mount = point, %cause, "left-over mount stays");
+            tracing::warn!(mount = point, %cause, "failed to unmount leftover mount");
         }
     }
     Ok(())

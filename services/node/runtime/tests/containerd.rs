@@ -144,7 +144,11 @@ async fn live(cri: &Cri, folder: &Path) -> Result<(), Box<dyn std::error::Error>
 
     cri.stop_container(&id, 10).await?;
     let status = cri.container_status(&id).await?;
-    assert_eq!((status.state(), status.exit_code), (ContainerState::ContainerExited, 3), "SIGTERM was heard");
+    assert_eq!(
+        (status.state(), status.exit_code),
+        (ContainerState::ContainerExited, 3),
+        "the container received SIGTERM"
+    );
     let log = std::fs::read_to_string(folder.join("logs/main.log"))?;
     let lines: Vec<&str> = log.lines().filter_map(|line| line.splitn(4, ' ').nth(3)).collect();
     assert_eq!(lines, ["hello", "bye"]);
@@ -153,7 +157,10 @@ async fn live(cri: &Cri, folder: &Path) -> Result<(), Box<dyn std::error::Error>
     assert_eq!(cri.list_containers(labels.clone()).await?.len(), 1);
     cri.stop_pod_sandbox(&first).await?;
     cri.remove_pod_sandbox(&first).await?;
-    assert!(cri.list_containers(labels.clone()).await?.is_empty(), "a sandbox takes its containers with it");
+    assert!(
+        cri.list_containers(labels.clone()).await?.is_empty(),
+        "removing a sandbox removes its containers"
+    );
     assert!(cri.container_status(&id).await.is_err_and(|error| error.is_not_found()));
     cri.remove_pod_sandbox(&first).await?;
 

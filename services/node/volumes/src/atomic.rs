@@ -64,7 +64,11 @@ pub fn write(folder: &Path, files: &Files, gid: Option<u32>, now: Timestamp) -> 
 fn check_path(path: &str) -> io::Result<()> {
     let plain = |component: Component<'_>| matches!(component, Component::Normal(_));
     let fine = !path.is_empty() && !path.starts_with("..") && Path::new(path).components().all(plain);
-    if fine { Ok(()) } else { Err(io::Error::other(format!("{path:?} is no path for a volume's file"))) }
+    if fine {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("invalid path for a file in a volume: {path:?}")))
+    }
 }
 
 fn shows(data: &Path, files: &Files) -> bool {
@@ -163,7 +167,7 @@ mod tests {
             assert_eq!(listing(folder.path()), shown, "{second}");
         }
         let leftovers = fs::read_dir(folder.path()).unwrap().count();
-        assert_eq!(leftovers, 2, "..data and the one folder it leads to");
+        assert_eq!(leftovers, 2, "only ..data and its target directory remain");
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub fn field(pod: &Pod, path: &str, addresses: Option<&Addresses>) -> Result<Str
         let map = match map {
             "metadata.labels" => &meta.labels,
             "metadata.annotations" => &meta.annotations,
-            _ => return Err(format!("{path} is no field with keys")),
+            _ => return Err(format!("fieldPath {path} does not support subscripts")),
         };
         return Ok(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default());
     }
@@ -55,7 +55,7 @@ pub fn resource(
     allocatable: &BTreeMap<String, Quantity>,
 ) -> Result<String, String> {
     let name = selector.container_name.as_deref().filter(|name| !name.is_empty()).or(own);
-    let name = name.ok_or("resourceFieldRef names no container")?;
+    let name = name.ok_or("resourceFieldRef does not specify a container")?;
     let container = containers(pod).find(|container| container.name == name);
     let container = container.ok_or_else(|| format!("container {name} not found"))?;
     let (kind, resource) = selector

@@ -57,13 +57,15 @@ pub(crate) fn checked(
     let is = |what: fn(&fs::FileType) -> bool| found.as_ref().is_ok_and(what);
     match source.type_.as_deref().unwrap_or_default() {
         // Any: what isn't there, the runtime makes as a folder, as upstream lets it.
-        "" if found.is_err() => fs::create_dir_all(&path).map_err(file_error(volume, "making the folder"))?,
+        "" if found.is_err() => {
+            fs::create_dir_all(&path).map_err(file_error(volume, "failed to create directory"))?
+        }
         "" => {}
         "DirectoryOrCreate" if found.is_err() => {
-            fs::create_dir_all(&path).map_err(file_error(volume, "making the folder"))?;
+            fs::create_dir_all(&path).map_err(file_error(volume, "failed to create directory"))?;
         }
         "FileOrCreate" if found.is_err() => {
-            fs::write(&path, b"").map_err(file_error(volume, "making the file"))?;
+            fs::write(&path, b"").map_err(file_error(volume, "failed to create file"))?;
         }
         "DirectoryOrCreate" | "Directory" if !is(fs::FileType::is_dir) => {
             return refuse("is not a directory");

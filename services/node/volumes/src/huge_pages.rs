@@ -20,7 +20,7 @@ pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
     });
     match Vec::from_iter(sizes)[..] {
         [size] => Ok(size),
-        [] => Err(format!("medium {medium}: the pod asks for no such huge pages")),
+        [] => Err(format!("medium {medium}: the pod does not request huge pages of this size")),
         _ => Err(format!("medium {medium} cannot be used with huge pages of several sizes")),
     }
 }

@@ -207,7 +207,7 @@ impl Volumes {
 /// A name that leads to a folder of its own, and above all not to the folder of all.
 fn segment(name: &str) -> io::Result<&str> {
     if matches!(name, "" | "." | "..") || name.contains('/') {
-        return Err(io::Error::other(format!("{name:?} is no name of a folder")));
+        return Err(io::Error::other(format!("{name:?} is not a valid directory name")));
     }
     Ok(name)
 }

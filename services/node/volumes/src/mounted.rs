@@ -62,7 +62,7 @@ impl Mounted {
             return Ok(whole.clone());
         }
         let target = self.folder.join("volume-subpaths").join(volume).join(container).join(index.to_string());
-        let failed = || file_error(volume, &format!("mounting its subPath {sub_path:?}"));
+        let failed = || file_error(volume, &format!("failed to mount subPath {sub_path:?}"));
         let (within, part) = host_path::part_on_this_node(&self.root, whole, sub_path)
             .unwrap_or_else(|| (whole.clone(), sub_path.to_owned()));
         subpath::bind(&within, &part, &target).map_err(failed())?;
@@ -70,7 +70,8 @@ impl Mounted {
             mounts::receive_only(&target).map_err(failed())?;
         }
         if request.recursive_read_only {
-            mounts::make_read_only(&target).map_err(file_error(volume, "making it recursively read-only"))?;
+            mounts::make_read_only(&target)
+                .map_err(file_error(volume, "failed to make the mount recursively read-only"))?;
         }
         Ok(target)
     }

@@ -33,7 +33,7 @@ impl SetUp<'_> {
     pub async fn run(&self, known: Option<&ReadyVolume>, now: Timestamp) -> Result<ReadyVolume, VolumeError> {
         let SetUp { pod, volume, sources, .. } = *self;
         if let Some(files) = content::files(pod, volume, sources).await.map_err(|why| self.waits(why))? {
-            return self.content(&files, now).map_err(file_error(&volume.name, "writing its files"));
+            return self.content(&files, now).map_err(file_error(&volume.name, "failed to write files"));
         }
         if let Some(known) = known {
             return Ok(known.clone());
@@ -108,7 +108,7 @@ impl SetUp<'_> {
             }
             Ok(())
         };
-        make().map_err(file_error(&self.volume.name, "making an empty folder"))?;
+        make().map_err(file_error(&self.volume.name, "failed to create emptyDir"))?;
         self.own(writable(path), true, marker).await
     }
 
@@ -123,7 +123,7 @@ impl SetUp<'_> {
             Backing::LocalPath => {
                 let path = self.volumes.local_path(bound.name());
                 let made = path.and_then(|path| make_open_folder(&path).map(|()| path));
-                (made.map_err(file_error(name, "making its folder"))?, true)
+                (made.map_err(file_error(name, "failed to create directory"))?, true)
             }
             Backing::HostPath(source) => (host_path::checked(&self.volumes.root, name, source)?, false),
             Backing::Local(path) => {
@@ -170,7 +170,7 @@ impl SetUp<'_> {
             marker.parent().map_or(Ok(()), fs::create_dir_all)?;
             fs::write(marker, b"")
         });
-        owned.await.map_err(file_error(&self.volume.name, "applying fsGroup"))?;
+        owned.await.map_err(file_error(&self.volume.name, "failed to apply fsGroup"))?;
         Ok(ready)
     }
 

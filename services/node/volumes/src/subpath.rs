@@ -42,7 +42,7 @@ fn open_or_make(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
             if component == Component::CurDir {
                 continue;
             }
-            return Err(io::Error::other(format!("subPath {sub_path:?} leaves its volume")));
+            return Err(io::Error::other(format!("subPath {sub_path:?} is outside its volume")));
         };
         let name = name.to_str().ok_or_else(|| io::Error::other("subPath is not UTF-8"))?;
         let parent = if walked.is_empty() { None } else { Some(beneath(root, &walked)?) };

@@ -43,7 +43,7 @@ pub(crate) enum ChangePolicy {
 /// Removes a folder with all in it, and fails rather than remove anything through a mount. No folder is fine.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     let busy =
-        || io::Error::new(io::ErrorKind::ResourceBusy, format!("something is mounted in {}", path.display()));
+        || io::Error::new(io::ErrorKind::ResourceBusy, format!("{} contains a mount point", path.display()));
     let root = match open(path, FOLDER | OFlags::NOFOLLOW, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
@@ -83,7 +83,7 @@ pub fn disk_usage(path: &Path) -> io::Result<DiskUsage> {
             Entry::TooDeep(stat) => {
                 count(stat);
                 if let Err(error) = count_deep(parent, name, &mut count) {
-                    tracing::debug!(folder = %path.display(), %error, "deep folders are counted in part");
+                    tracing::debug!(folder = %path.display(), %error, "failed to count all deeply nested directories");
                 }
             }
             Entry::Mount => {}
@@ -106,7 +106,7 @@ fn count_deep(parent: BorrowedFd<'_>, name: &CStr, count: &mut impl FnMut(&Stat)
             let Some((inode, offset)) = above.pop() else { return Ok(()) };
             here = Dir::new(step(here.fd()?, c"..", FOLDER)?)?;
             if here.stat()?.st_ino != inode {
-                return Err(io::Error::other("a folder was moved"));
+                return Err(io::Error::other("a directory was moved during the walk"));
             }
             here.seek(offset)?;
             continue;
@@ -151,12 +151,12 @@ pub(crate) fn give_to_group(path: &Path, gid: u32, policy: ChangePolicy) -> io::
         if let Entry::Open(fd, stat) = entry
             && let Err(error) = give(fd, stat)
         {
-            tracing::debug!(volume = %path.display(), ?name, %error, "file keeps its group");
+            tracing::debug!(volume = %path.display(), ?name, %error, "failed to change the group of a file");
         }
         Ok(())
     })?;
     if let Err(error) = give(root.as_fd(), &top) {
-        tracing::warn!(volume = %path.display(), %error, "volume keeps its group");
+        tracing::warn!(volume = %path.display(), %error, "failed to change the group of a volume");
     }
     Ok(())
 }

@@ -38,7 +38,7 @@ fn main() -> ExitCode {
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            note(&format!("roadstead: cannot start: {error}"));
+            note(&format!("roadstead: failed to start the runtime: {error}"));
             return ExitCode::FAILURE;
         }
     };

@@ -15,12 +15,13 @@ const MAX_BYTES: usize = 1024;
 /// What was typed on the terminal, even when standard input is something else.
 pub fn hidden(prompt: &str) -> Result<String> {
     let terminal = File::options().read(true).write(true).open("/dev/tty");
-    let terminal = terminal.context("no terminal to ask on; use --password-stdin or --token-file")?;
+    let terminal =
+        terminal.context("cannot prompt without a terminal; use --password-stdin or --token-file")?;
     let quiet = Quiet::new(&terminal)?;
-    (&terminal).write_all(prompt.as_bytes()).context("terminal")?;
+    (&terminal).write_all(prompt.as_bytes()).context("failed to write to the terminal")?;
     let typed = read_line(BufReader::new(&terminal));
     drop(quiet);
-    (&terminal).write_all(b"\n").context("terminal")?;
+    (&terminal).write_all(b"\n").context("failed to write to the terminal")?;
     typed
 }
 
@@ -32,10 +33,11 @@ struct Quiet<'a> {
 
 impl<'a> Quiet<'a> {
     fn new(terminal: &'a File) -> Result<Quiet<'a>> {
-        let before = tcgetattr(terminal).context("terminal")?;
+        let before = tcgetattr(terminal).context("failed to read the terminal settings")?;
         let mut quiet = before.clone();
         quiet.local_modes -= LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG;
-        tcsetattr(terminal, OptionalActions::Flush, &quiet).context("terminal")?;
+        tcsetattr(terminal, OptionalActions::Flush, &quiet)
+            .context("failed to change the terminal settings")?;
         Ok(Quiet { terminal, before })
     }
 }
@@ -49,19 +51,19 @@ impl Drop for Quiet<'_> {
 fn read_line(from: impl BufRead) -> Result<String> {
     let mut typed = Vec::new();
     for byte in from.bytes() {
-        match byte.context("terminal")? {
+        match byte.context("failed to read from the terminal")? {
             b'\r' | b'\n' => break,
             // Ctrl-C, and Ctrl-D on an empty line: never mind.
-            3 => bail!("stopped"),
-            4 if typed.is_empty() => bail!("stopped"),
+            3 => bail!("canceled"),
+            4 if typed.is_empty() => bail!("canceled"),
             // Ctrl-U begins anew, Backspace takes one character back.
             21 => typed.clear(),
             8 | 127 => while typed.pop().is_some_and(|last: u8| last & 0b1100_0000 == 0b1000_0000) {},
-            _ if typed.len() == MAX_BYTES => bail!("that is longer than any password"),
+            _ if typed.len() == MAX_BYTES => bail!("the input is too long for a password"),
             byte => typed.push(byte),
         }
     }
-    String::from_utf8(typed).context("what was typed is not text")
+    String::from_utf8(typed).context("the input is not valid UTF-8")
 }
 
 #[cfg(test)]

@@ -81,7 +81,7 @@ pub async fn cloud_local(config: &Path) -> Result<()> {
     die_with_parent()?;
     let config: cloud_local::Config = read_config(config)?;
     let _telemetry = base_telemetry::init(&base_telemetry::Options::from_env("roadstead-cloud-local"))?;
-    let binary = std::env::current_exe().context("cannot find this program's own file")?;
+    let binary = std::env::current_exe().context("failed to find the path of this executable")?;
     private_dir(&config.data_dir)?;
     let _lock = lock_in_turn(&config.data_dir).await?;
     let tasks = Tasks::new();
@@ -117,7 +117,7 @@ async fn listen(address: SocketAddr, any_port_if_taken: bool) -> Result<TcpListe
         }
         bound => bound,
     };
-    bound.with_context(|| format!("cannot listen on {address}"))
+    bound.with_context(|| format!("failed to listen on {address}"))
 }
 
 /// SIGTERM or SIGINT, whichever is first.
@@ -135,8 +135,8 @@ pub struct StopSignals {
 impl StopSignals {
     pub fn listen() -> Result<StopSignals> {
         Ok(StopSignals {
-            term: signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?,
-            interrupt: signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?,
+            term: signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?,
+            interrupt: signal(SignalKind::interrupt()).context("failed to listen for SIGINT")?,
         })
     }
 
@@ -181,13 +181,16 @@ pub async fn node(command: Node) -> Result<()> {
         let said = match by_hand {
             true => {
                 let mut out = std::io::stdout();
-                writeln!(out, "node {name} ({address}) is ready; Ctrl-C stops the agent, its pods run on")
-                    .map_err(anyhow::Error::from)
+                writeln!(
+                    out,
+                    "node {name} ({address}) is ready; Ctrl-C stops the agent, and its pods keep running"
+                )
+                .map_err(anyhow::Error::from)
             }
             false => say_ready(&NodeReady { name }),
         };
         if let Err(error) = said {
-            tracing::warn!("nobody hears that the node is ready: {error:#}");
+            tracing::warn!("failed to report readiness: {error:#}");
         }
     };
     Ok(node_agent::run(config, stop, ready).await?)
@@ -197,7 +200,7 @@ async fn leave(given: Leave) -> Result<()> {
     let name = node_agent::leave(&given.data, (!given.no_drain).then_some(given.timeout)).await?;
     Ok(writeln!(
         std::io::stdout(),
-        "node {name} has left; `kubectl delete node {name}` takes it off the list"
+        "node {name} has left; run `kubectl delete node {name}` to remove its Node object"
     )?)
 }
 
@@ -212,7 +215,7 @@ async fn companion(given: Companion) -> Result<()> {
     };
     let ready = |name: &str| {
         if let Err(error) = writeln!(std::io::stdout(), "the companion of node {name} is ready") {
-            tracing::warn!(%error, "nobody hears that the companion is ready");
+            tracing::warn!(%error, "failed to report readiness");
         }
     };
     Ok(node_agent::companion(options, stop_on_signal(false), ready).await?)
@@ -229,6 +232,7 @@ fn stop_on_signal(with_parent: bool) -> CancellationToken {
 }
 
 pub fn read_config<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    serde_json::from_slice(&bytes).with_context(|| format!("{} is not a configuration", path.display()))
+    let bytes = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
+    serde_json::from_slice(&bytes)
+        .with_context(|| format!("{} is not a valid configuration file", path.display()))
 }

@@ -9,26 +9,26 @@ use crate::{Point, Window};
 /// Messages are fit for the tenant; paths and the like are in the `source`.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    #[error("{asked} is not in the archive, which holds {}", listed(held))]
+    #[error("{asked} is not in the backup, which contains {}", listed(held))]
     UnknownPoint { asked: Point, held: Vec<Window> },
-    #[error("the archive is sealed with a key that this fleet does not have")]
+    #[error("the backup is encrypted with a key that this fleet does not have")]
     ForeignKey(#[source] io::Error),
-    #[error("the key service is away, or refuses the archive's key")]
+    #[error("the key service is unavailable or rejects the backup key")]
     KeyService(#[source] io::Error),
     /// Points that do not need this object are not affected.
-    #[error("the archive is damaged: its object {object} {problem}")]
+    #[error("the backup is damaged: its object {object} {problem}")]
     Damaged { object: String, problem: &'static str },
-    #[error("the archive's object {object} is in format {found}, which this version cannot read")]
+    #[error("backup object {object} is in format {found}, which this version cannot read")]
     Format { object: String, found: u8 },
-    #[error("the archive's object store is unreachable")]
+    #[error("the backup store is unreachable")]
     Unreachable(#[source] io::Error),
-    #[error("the archive's object store is full")]
+    #[error("the backup store is full")]
     Full(#[source] io::Error),
     /// Try again.
-    #[error("another replica wrote to the archive at the same time")]
+    #[error("another replica wrote to the backup at the same time")]
     Raced,
     /// The replica lags, or its group lost revisions; see [`crate::Backlog::confirm_rewind`].
-    #[error("the archive is at revision {0}, ahead of this replica")]
+    #[error("the backup is at revision {0}, ahead of this replica")]
     Ahead(Revision),
 }
 
@@ -63,7 +63,7 @@ fn listed(windows: &[Window]) -> String {
     let earlier = windows.len().saturating_sub(LISTED);
     let newest = windows[earlier..].iter().map(Window::to_string).collect::<Vec<_>>().join(" and ");
     match earlier {
-        _ if windows.is_empty() => "nothing of this cluster".to_owned(),
+        _ if windows.is_empty() => "no data of this cluster".to_owned(),
         0 => newest,
         _ => format!("{newest}, and {earlier} earlier windows"),
     }

@@ -78,7 +78,7 @@ impl Archive {
         };
         *cache.0.lock() = Some((wrapped, key.clone()));
         let key = RandomizedNonceKey::new(&AES_256_GCM_SIV, &key)
-            .map_err(|_| ArchiveError::damaged(KEY, "is no key"))?;
+            .map_err(|_| ArchiveError::damaged(KEY, "is not a valid key"))?;
         let sealed = Sealed { objects: &*self.objects, tenant, key, version };
         let manifest = match &sealed.version {
             Some(bytes) => Manifest::decode(&sealed.unseal(MANIFEST, bytes.clone())?)
@@ -176,5 +176,5 @@ impl Sealed<'_> {
 }
 
 fn no_randomness(_: aws_lc_rs::error::Unspecified) -> ArchiveError {
-    ArchiveError::KeyService(io::Error::other("no random numbers"))
+    ArchiveError::KeyService(io::Error::other("failed to generate random bytes"))
 }

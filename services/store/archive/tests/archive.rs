@@ -241,7 +241,10 @@ fn a_group_that_lost_revisions_begins_a_generation_and_what_it_lost_stays_readab
         (world.space, world.backlog) = (Space::new(Limits::default()), Backlog::new(archived));
         (0..writes).for_each(|_| world.put("b", "another history"));
         if writes < 4 {
-            assert!(matches!(world.flush(), Err(ArchiveError::Ahead(Revision(4)))), "it may only lag");
+            assert!(
+                matches!(world.flush(), Err(ArchiveError::Ahead(Revision(4)))),
+                "the replica may only be lagging"
+            );
             world.backlog.confirm_rewind(Revision(4));
         }
         world.flush().unwrap();
@@ -329,7 +332,7 @@ fn history_expires_by_age_and_by_size_and_the_latest_state_never() {
         }
         assert_eq!(world.windows(), [(oldest, 30)]);
         let said = world.read(Point::Revision(Revision(2))).unwrap_err();
-        assert!(said.starts_with("revision 2 is not in the archive, which holds revisions"), "{said}");
+        assert!(said.starts_with("revision 2 is not in the backup, which contains revisions"), "{said}");
         world.archive.prune(world.tenant, i64::MAX).unwrap();
         assert_eq!(world.files("snapshot").len(), 1);
         assert_eq!(world.read(Point::Latest), world.now());

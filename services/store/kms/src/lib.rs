@@ -81,7 +81,7 @@ impl Kms {
         let request = DecryptRequest { ciphertext, uid: uid(), key_id, annotations };
         let answer = self.call(&doing, |mut client| async move { client.decrypt(request).await })?;
         let key = answer.plaintext.strip_prefix(tenant.as_uuid().as_bytes());
-        key.map(<[u8]>::to_vec).ok_or_else(|| self.failure(&doing, "the result is no key of this cluster"))
+        key.map(<[u8]>::to_vec).ok_or_else(|| self.failure(&doing, "the result is not a key of this cluster"))
     }
 
     /// As last heard. A plug-in that decrypts and cannot say how it is keeps no cluster shut.
@@ -96,7 +96,7 @@ impl Kms {
     where
         F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
     {
-        let late = || self.failure(doing, &format!("no answer within {TIMEOUT:?}"));
+        let late = || self.failure(doing, &format!("no response within {TIMEOUT:?}"));
         if self.timed_out_at.lock().is_some_and(|at| at.elapsed() < TIMEOUT) {
             return Err(late());
         }
@@ -123,19 +123,20 @@ impl Vault for Kms {
         let wrapped = self.call("encrypt", |mut client| async move { client.encrypt(request).await })?;
         // This becomes the only copy, and a policy may well allow the one call and not the other.
         if wrapped.key_id.is_empty() || self.decrypt(tenant, wrapped.clone())? != key {
-            return Err(self.failure("encrypt", "the result names no key, or decrypts to something else"));
+            return Err(self.failure("encrypt", "the result has no key ID or decrypts to different data"));
         }
         // Whoever is told that all is rewrapped destroys the old key.
         let is_old = || self.newest_key().is_some_and(|newest| newest != wrapped.key_id);
         if is_old() && self.refresh().is_ok() && is_old() {
-            return Err(self.failure("encrypt", "it used another key than its status names"));
+            return Err(self.failure("encrypt", "it used a different key than its status reports"));
         }
         Ok([PREFIX, &wrapped.encode_to_vec()].concat())
     }
 
     fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<Unwrapped> {
         let Some(answer) = wrapped.strip_prefix(PREFIX) else {
-            let missing = || io::Error::other("the data key is wrapped by a key file, and there is none");
+            let missing =
+                || io::Error::other("the data key is wrapped by a key file, but no key file is configured");
             return Ok(Unwrapped {
                 stale: true,
                 ..self.former.as_ref().ok_or_else(missing)?.unwrap(tenant, wrapped)?
@@ -158,10 +159,10 @@ impl Vault for Kms {
 /// The key of a plug-in that is well, or what is wrong with it.
 fn key_id(status: StatusResponse) -> Result<String, String> {
     match (status.version.as_str(), status.healthz.as_str()) {
-        ("v2" | "v2beta1", "ok") if status.key_id.is_empty() => Err("it names no key".to_owned()),
+        ("v2" | "v2beta1", "ok") if status.key_id.is_empty() => Err("it reports no key ID".to_owned()),
         ("v2" | "v2beta1", "ok") => Ok(status.key_id),
         ("v2" | "v2beta1", health) => Err(format!("its health is {health:?}")),
-        (version, _) => Err(format!("it speaks {version:?}, not v2")),
+        (version, _) => Err(format!("its API version is {version:?}, not v2")),
     }
 }
 
@@ -178,9 +179,9 @@ mod tests {
         for (version, healthz, id, expected) in [
             ("v2", "ok", "k1", Ok("k1")),
             ("v2beta1", "ok", "k1", Ok("k1")),
-            ("v2", "ok", "", Err("it names no key")),
+            ("v2", "ok", "", Err("it reports no key ID")),
             ("v2", "sealed", "k1", Err("its health is \"sealed\"")),
-            ("v1beta1", "ok", "k1", Err("it speaks \"v1beta1\", not v2")),
+            ("v1beta1", "ok", "k1", Err("its API version is \"v1beta1\", not v2")),
         ] {
             let found = key_id(StatusResponse {
                 version: version.into(),
@@ -198,8 +199,8 @@ mod tests {
         let _silent = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
         let (kms, started) = (Kms::new(&socket, None).expect("a client"), Instant::now());
         for _ in 0..20 {
-            let error = kms.wrap(TenantId::generate(), &[0; 32]).expect_err("nobody answers");
-            assert!(error.to_string().contains("kms.sock cannot encrypt: no answer"), "{error}");
+            let error = kms.wrap(TenantId::generate(), &[0; 32]).expect_err("the plug-in does not respond");
+            assert!(error.to_string().contains("kms.sock cannot encrypt: no response"), "{error}");
         }
         assert!(started.elapsed() < TIMEOUT * 10);
     }

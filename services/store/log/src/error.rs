@@ -8,7 +8,7 @@ use crate::frame::GroupId;
 
 /// Where and how the disk let us down. Final: the process must not go on writing.
 #[derive(Debug, thiserror::Error)]
-#[error("{path} failed at offset {offset}; nothing of that batch was acknowledged")]
+#[error("{path} failed at offset {offset}; no write of that batch was acknowledged")]
 pub struct Failure {
     pub path: PathBuf,
     pub offset: u64,
@@ -21,7 +21,7 @@ pub enum LogError {
     /// Somebody else has the directory. `holder` is what they wrote into the lock file.
     #[error("{path} is in use by {holder}; stop it, or give this process a directory of its own")]
     Locked { path: PathBuf, holder: String },
-    #[error("cannot {doing} {path}")]
+    #[error("failed to {doing} {path}")]
     Io {
         doing: &'static str,
         path: PathBuf,
@@ -35,7 +35,7 @@ pub enum LogError {
     #[error("{path} was written by another version of Roadstead, which has to be run on it: {what}")]
     Format { path: PathBuf, what: String },
     /// One group's entries are incomplete; other groups are not affected.
-    #[error("the log of group {group} lacks entry {index}")]
+    #[error("the log of group {group} is missing entry {index}")]
     Hole { group: GroupId, index: u64 },
     #[error("group {group} expects entry {expected} next, not {given}")]
     Gap { group: GroupId, expected: u64, given: u64 },

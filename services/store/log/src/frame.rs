@@ -134,7 +134,7 @@ pub(crate) fn claim(bytes: &[u8]) -> Option<(GroupId, usize)> {
 /// The frame at the beginning of `bytes`, or why there is none.
 pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(Header, &[u8]), &'static str> {
     if bytes.len() < HEADER {
-        return Err("no room for a frame");
+        return Err("too few bytes for a frame");
     }
     let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));

@@ -138,7 +138,7 @@ impl Shared {
         let mut state = State { index: recovered.index, ..State::default() };
         for (group, damage) in recovered.damaged {
             let note = Change::Note { slot: damage::NOTE, value: damage.encode() };
-            tracing::error!(%group, error = %damage.into_error(), "one group's log is damaged");
+            tracing::error!(%group, error = %damage.into_error(), "the log of one group is damaged");
             let drafts = vec![draft(&mut state.index, group, note)];
             state.queue.push(group, Work { drafts, done: None });
         }
@@ -481,7 +481,7 @@ pub(crate) fn read_entry(
     let offset_bytes = u64::from(offset);
     let mut head = [0; frame::HEADER];
     if segment.file.read_at(offset_bytes, &mut head).map_err(io)? < frame::HEADER {
-        return Err(corrupt("cut short"));
+        return Err(corrupt("the frame is truncated"));
     }
     let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
     let most = segment.file.length().map_err(io)?.saturating_sub(offset_bytes);
@@ -490,13 +490,13 @@ pub(crate) fn read_entry(
     }
     let mut bytes = vec![0; frame::HEADER + length];
     if segment.file.read_at(offset_bytes, &mut bytes).map_err(io)? < bytes.len() {
-        return Err(corrupt("cut short"));
+        return Err(corrupt("the frame is truncated"));
     }
     let (header, body) = frame::read(&bytes, segment.seed).map_err(corrupt)?;
     if (header.kind, header.group, header.term, header.index)
         != (Kind::Entry, group, position.term, position.index)
     {
-        return Err(corrupt("another record than the one expected here"));
+        return Err(corrupt("the frame contains an unexpected record"));
     }
     Ok(Bytes::copy_from_slice(body))
 }

@@ -62,5 +62,5 @@ impl Pace {
 /// Runs a writer whose pace is [`Pace::Thread`].
 pub(crate) fn run_on_this_thread(writer: impl Future<Output = ()>) {
     let polled = std::pin::pin!(writer).poll(&mut Context::from_waker(Waker::noop()));
-    assert!(polled.is_ready(), "the writer awaits nothing but its pace");
+    assert!(polled.is_ready(), "the writer only awaits its blocking waiter");
 }

@@ -51,7 +51,10 @@ impl Segment {
             return Err(LogError::Format { path, what });
         }
         if u32_at(12) != number {
-            return Err(corrupt(&format!("it is segment {} under the name of another", u32_at(12))));
+            return Err(corrupt(&format!(
+                "its header has segment number {}, which does not match the file name",
+                u32_at(12)
+            )));
         }
         let salt = u64::from_le_bytes(header[16..24].try_into().expect("eight bytes"));
         Ok(Segment::new(number, salt, file, path))

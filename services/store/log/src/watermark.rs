@@ -55,7 +55,7 @@ impl WatermarkFile {
     pub(crate) fn open(files: &dyn Files) -> WatermarkFile {
         let file = files.open(NAME).or_else(|_| files.create(NAME, BYTES as u64));
         let file =
-            file.inspect_err(|error| tracing::warn!(%error, "damage to the log's very end goes unnoticed"));
+            file.inspect_err(|error| tracing::warn!(%error, "failed to open the watermark file; damage to the end of the log will not be detected"));
         WatermarkFile(file.ok())
     }
 

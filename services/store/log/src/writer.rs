@@ -96,7 +96,10 @@ impl Writer {
                 writer.active = Some(Active { segment: tail.segment, offset: tail.offset });
             }
         } else if Watermark::read(&*writer.files).is_some() {
-            writer.watermark.clear().map_err(|error| LogError::io("begin", writer.files.path(""), error))?;
+            writer
+                .watermark
+                .clear()
+                .map_err(|error| LogError::io("initialize", writer.files.path(""), error))?;
         }
         if writer.active.is_none() {
             writer.find_spare();
@@ -216,7 +219,7 @@ impl Writer {
 
     /// Appends a frame to the buffer; returns where in the active segment it will be.
     fn push(&mut self, kind: Kind, group: GroupId, term: u64, index: u64, body: &[u8]) -> u32 {
-        let active = self.active.as_ref().expect("sealing leaves an active segment");
+        let active = self.active.as_ref().expect("rotation leaves an active segment");
         let offset = active.offset + self.buffer.len() as u32;
         let header = Header { kind, group, term, index, batch: self.next_batch, batch_start: active.offset };
         frame::write(&mut self.buffer, active.segment.seed, &header, body);
@@ -229,7 +232,7 @@ impl Writer {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let active = self.active.as_mut().expect("frames were pushed for it");
+        let active = self.active.as_mut().expect("buffered frames imply an active segment");
         let shared = self.shared.clone();
         let failure = |source| fail(&shared, active.segment.path.clone(), active.offset, source);
         loop {
@@ -293,7 +296,7 @@ impl Writer {
     fn try_advance(&mut self) -> Result<(), LogError> {
         let Some(spare) = self.spare.take() else { return Ok(()) };
         let segment = spare.take_into_use(&*self.files).map_err(|error| {
-            LogError::io("begin", self.files.path(&segment::name(self.next_number)), error)
+            LogError::io("activate", self.files.path(&segment::name(self.next_number)), error)
         })?;
         let segment = Arc::new(segment);
         self.next_number += 1;
@@ -311,9 +314,9 @@ impl Writer {
         state.room_bytes = left + if self.spare.is_some() { size } else { 0 };
         match (std::mem::replace(&mut state.short_of_space, found.is_err()), found) {
             (false, Err(error)) => {
-                tracing::warn!(%error, "no room for another log segment, refusing writes that grow")
+                tracing::warn!(%error, "failed to allocate another log segment; rejecting writes that add data")
             }
-            (true, Ok(())) => tracing::info!("there is room for the log again"),
+            (true, Ok(())) => tracing::info!("disk space for the log is available again"),
             (false, Ok(())) | (true, Err(_)) => {}
         }
     }
@@ -362,7 +365,7 @@ impl Writer {
                 match self.copy(&oldest, live) {
                     Ok(copy) => copies.extend(copy),
                     Err(error) => {
-                        tracing::error!(%error, "a live record is unreadable, old segments are kept from now on");
+                        tracing::error!(%error, "failed to read a live record; old segments will no longer be freed");
                         self.collecting = false;
                     }
                 }
@@ -433,7 +436,7 @@ impl Writer {
             // It is read again at the next open, to no effect; but a younger one must not go before it.
             self.collecting = false;
             let path = self.files.path(&segment::name(number));
-            tracing::error!(%error, path = %path.display(), "cannot free a log segment, old ones are kept from now on");
+            tracing::error!(%error, path = %path.display(), "failed to free a log segment; old segments will no longer be freed");
         }
     }
 }

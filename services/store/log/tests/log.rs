@@ -27,13 +27,15 @@ fn entry(term: u64, index: u64, body: &[u8]) -> Change {
 /// Submits and waits.
 fn commit(log: &Log, group: GroupId, changes: Vec<Change>) -> Result<(), LogError> {
     let (sender, receiver) = mpsc::channel();
-    log.submit(group, changes, Urgency::Now, move |result| sender.send(result).expect("somebody waits"))?;
-    receiver.recv_timeout(Duration::from_secs(10)).expect("an answer")
+    log.submit(group, changes, Urgency::Now, move |result| {
+        sender.send(result).expect("the receiver is waiting")
+    })?;
+    receiver.recv_timeout(Duration::from_secs(10)).expect("a result")
 }
 
 /// What a group holds, as text: `purged|term.index=body ...|notes`.
 fn show(log: &Log, group: GroupId) -> String {
-    let state = log.state(group).expect("a sound group").unwrap_or_default();
+    let state = log.state(group).expect("an intact group").unwrap_or_default();
     let entries = log.read(group, 0..u64::MAX).expect("readable");
     let entries: Vec<String> = entries
         .iter()
@@ -140,7 +142,7 @@ fn a_failed_sync_is_final_and_acknowledges_nothing() {
         // The disk may be well again; the log is not.
         let later = commit(&log, group(1), vec![entry(1, 2, b"c")]);
         assert!(matches!(later, Err(LogError::Failed(_))), "{later:?}");
-        let told = failure.borrow().clone().expect("the owner is told");
+        let told = failure.borrow().clone().expect("the failure is reported");
         assert!(told.path.ends_with("0000000001.segment"), "{told:?}");
         assert!(told.offset > 64, "{told:?}");
         assert_eq!(show(&open(&files.crash(Crash::Lost)), group(1)), "|1.0=a|");
@@ -203,7 +205,7 @@ fn a_flipped_bit_is_its_groups_alone_unless_it_hides_whose_it_is() {
         let opened = Log::open(Arc::new(damaged), CONFIG);
         assert_eq!(opened.is_err(), length_magic_or_group, "bit {bit}");
         let state = opened.and_then(|log| {
-            assert_eq!(log.read(group(2), 0..9).expect("the neighbour is whole").len(), 3);
+            assert_eq!(log.read(group(2), 0..9).expect("the other group is intact").len(), 3);
             log.state(group(1))
         });
         assert!(matches!(state, Err(LogError::Corrupt { offset: 192, .. })), "bit {bit}: {state:?}");
@@ -225,7 +227,7 @@ fn damage_to_the_acknowledged_end_does_not_pass_for_a_torn_tail() {
             let log = open(&flipped);
             let state = log.state(group(2));
             assert!(matches!(state, Err(LogError::Corrupt { offset: 320, .. })), "{state:?}");
-            commit(&log, group(1), vec![entry(1, index, b"goes on")]).expect("the neighbour is whole");
+            commit(&log, group(1), vec![entry(1, index, b"goes on")]).expect("the other group is intact");
             log.close();
         }
         let wiped = files.crash(crash);
@@ -326,7 +328,7 @@ fn a_full_disk_refuses_in_time_and_recovers_by_itself() {
     while log.accepting() {
         commit(&log, group(1), vec![entry(1, index, &[b'x'; 200])]).expect("durable");
         index += 1;
-        assert!(index < 100, "it never noticed");
+        assert!(index < 100, "the full disk was not detected");
     }
     // The rest of the segment is the reserve.
     commit(&log, group(1), vec![entry(1, index, b"a delete")]).expect("durable");
@@ -405,14 +407,15 @@ fn one_sync_serves_all_groups() {
     for number in 0..200u8 {
         for index in 0..10 {
             let sender = sender.clone();
-            let done =
-                move |result: Result<(), LogError>| sender.send(result.is_ok()).expect("somebody waits");
+            let done = move |result: Result<(), LogError>| {
+                sender.send(result.is_ok()).expect("the receiver is waiting")
+            };
             log.submit(group(number), vec![entry(1, index, &[number; 256])], Urgency::Now, done)
                 .expect("queued");
         }
     }
     for _ in 0..2000 {
-        assert!(receiver.recv_timeout(Duration::from_secs(10)).expect("an answer"));
+        assert!(receiver.recv_timeout(Duration::from_secs(10)).expect("a result"));
     }
     let stats = log.stats();
     assert!(stats.syncs < 200, "{stats:?}");
@@ -420,7 +423,7 @@ fn one_sync_serves_all_groups() {
     assert!(matches!(second, Err(LogError::Locked { .. })), "{second:?}");
     log.close();
     drop(log);
-    OsFiles::open(directory.path()).expect("it was let go");
+    OsFiles::open(directory.path()).expect("the lock was released");
 }
 
 /// A naive model of one group.

@@ -138,7 +138,7 @@ impl Block {
     }
 
     fn unpack(&self) -> Vec<Arc<Event>> {
-        let packed = self.packed.as_ref().expect("events that were not packed are kept");
+        let packed = self.packed.as_ref().expect("uncompressed events are always retained");
         decode_events(&packed.plain(), &self.collection).expect(OURS)
     }
 

@@ -345,7 +345,7 @@ fn read_state(image: &[u8]) -> Result<State, DecodeError> {
     for _ in 0..count {
         let (name, collection) = read_collection(&mut from, &mut state)?;
         if state.collections.insert(name, collection).is_some() {
-            return Err(from.invalid("a collection twice"));
+            return Err(from.invalid("duplicate collection"));
         }
     }
     from.end()?;
@@ -362,7 +362,7 @@ fn read_collection(from: &mut Reader<'_>, state: &mut State) -> Result<(Arc<str>
         state.usage.keys += 1;
         state.expire_later(entry);
         if entries.insert(entry.key.name.clone(), entry.clone()).is_some() {
-            return Err(from.invalid("a key twice"));
+            return Err(from.invalid("duplicate key"));
         }
     }
     let mut ring = Ring::starting_after(complete_after);
@@ -431,13 +431,13 @@ pub(crate) fn read_entry(
     let modified = Revision(from.number()?);
     let created = Revision(from.number()?);
     if modified > newest || created > modified {
-        return Err(from.invalid("an entry from the future"));
+        return Err(from.invalid("entry revision out of range"));
     }
     let expires_at_ms = from.optional_signed()?;
     let shared = match from.byte()? {
         0 => false,
         1 => true,
-        _ => return Err(from.invalid("neither shared nor not")),
+        _ => return Err(from.invalid("shared flag")),
     };
     let (stamp, body) = (from.slice()?, from.slice()?);
     let value = if shared {

@@ -38,7 +38,7 @@ struct Packed {
 }
 
 /// Why unpacking cannot fail.
-pub(crate) const OURS: &str = "packed by this process, and never outside its memory";
+pub(crate) const OURS: &str = "the data was compressed by this process and never left its memory";
 
 #[derive(Debug)]
 pub(crate) struct Deflated(Box<[u8]>);
@@ -120,7 +120,7 @@ impl DerefMut for Packable {
     fn deref_mut(&mut self) -> &mut Map {
         let _unpacked: &Map = self;
         self.packed = None;
-        self.map.get_mut().expect("unpacked above")
+        self.map.get_mut().expect("decompressed above")
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
         assert!(watch.poll().unwrap().events.is_empty());
         assert_eq!(space.image().encode(), twin.image().encode());
         assert_eq!(space.collections(), twin.collections());
-        assert_eq!([space.pack_unused(), space.pack_unused()], [0, 0], "none of these has unpacked it");
+        assert_eq!([space.pack_unused(), space.pack_unused()], [0, 0], "none of these calls decompressed it");
 
         both(7, Expect::At(Revision(7)));
         assert_eq!(watch.poll().unwrap().events.len(), 1);

@@ -152,7 +152,7 @@ pub struct Applied {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Rejected {
     /// `found` is what lives there, so that the caller need not read again.
-    #[error("{key} is not as expected")]
+    #[error("precondition failed for {key}")]
     Conflict { op: usize, key: Key, found: Option<Arc<Entry>> },
     #[error("written in term {written:?}, applied in {now:?}")]
     Fenced { written: Term, now: Term },

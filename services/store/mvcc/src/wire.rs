@@ -8,11 +8,11 @@ use bytes::Bytes;
 /// Why bytes are no command or image of ours.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("cut short at byte {at}")]
+    #[error("input is truncated at byte {at}")]
     Short { at: usize },
     #[error("format {found} is unknown, this build reads {known}")]
     Version { found: u8, known: u8 },
-    #[error("nonsense at byte {at}: {what}")]
+    #[error("invalid data at byte {at}: {what}")]
     Invalid { at: usize, what: &'static str },
 }
 
@@ -127,7 +127,7 @@ impl<'a> Reader<'a> {
         match self.byte()? {
             0 => Ok(None),
             1 => Ok(Some(self.signed()?)),
-            _ => Err(self.invalid("neither absent nor present")),
+            _ => Err(self.invalid("option tag")),
         }
     }
     /// How many of something follow, each at least `least` bytes long: never more than could be there.

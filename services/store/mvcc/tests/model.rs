@@ -183,7 +183,7 @@ proptest! {
         for (place, changes) in commands.iter().enumerate() {
             let expects: Vec<Expect> = changes.iter().map(|change| model.expectation(change)).collect();
             let command = command(changes, &expects);
-            let decoded = Command::decode(&command.encode()).expect("what was encoded");
+            let decoded = Command::decode(&command.encode()).expect("encoded data decodes");
             prop_assert_eq!(&decoded, &command);
             let outcome: Outcome = space.apply(Term(1), &decoded);
             let agreed = model.apply(changes, &expects);
@@ -194,8 +194,8 @@ proptest! {
             }
             if place % restart_every == 0 {
                 let image = space.image().encode();
-                let restored = Space::restore(limits, &image).expect("what was encoded");
-                prop_assert_eq!(restored.image().encode(), image, "an image is one thing only");
+                let restored = Space::restore(limits, &image).expect("encoded data decodes");
+                prop_assert_eq!(restored.image().encode(), image, "an image has exactly one encoding");
                 prop_assert_eq!(restored.usage(), space.usage());
                 space = Arc::new(restored);
             }
@@ -223,7 +223,7 @@ proptest! {
         let space = Space::new(Limits::default());
         for changes in &commands {
             let expects = vec![Expect::Any; changes.len()];
-            space.apply(Term(1), &command(changes, &expects)).expect("nothing is expected");
+            space.apply(Term(1), &command(changes, &expects)).expect("there are no preconditions");
         }
         let mut image = space.image().encode();
         let at = place.index(image.len());

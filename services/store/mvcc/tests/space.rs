@@ -17,7 +17,7 @@ fn put(space: &Space, collection: &str, name: &str, body: &str, at_ms: i64) -> R
         shared: false,
     };
     let command = Command { ops: vec![op], at_ms, ..Command::default() };
-    space.apply(Term(1), &command).expect("nothing is expected")[0].revision
+    space.apply(Term(1), &command).expect("there are no preconditions")[0].revision
 }
 
 fn space(limits: Limits) -> Arc<Space> {
@@ -64,14 +64,14 @@ fn a_full_key_space_can_still_be_cleaned_up() {
     for number in 0..held {
         assert!(write(put(name(number), 1_060)).is_ok(), "{number} of {held}");
     }
-    assert!(write(put(name(0), 10_000)).is_err(), "the reserve has an end");
+    assert!(write(put(name(0), 10_000)).is_err(), "the reserve is limited");
     let refused = (0..held).take_while(|number| {
         let created = write(put("another".to_owned(), 1));
         let delete = Op::Delete { key: Key::new("pods", name(*number)), expect: Expect::Any };
         assert!(write(delete).is_ok());
         created.is_err()
     });
-    assert!((1..10).contains(&refused.count()), "new entries wait until enough is gone, and no longer");
+    assert!((1..10).contains(&refused.count()), "creation succeeds as soon as enough is deleted");
 }
 
 #[test]
@@ -190,14 +190,14 @@ async fn a_watch_goes_on_through_an_installed_image() {
         put(space, "pods", "a", "1", 0);
     }
     let mut pods = behind.watch("pods", Revision(1)).expect("a watch");
-    let mut never = behind.watch("nothing", Revision(1)).expect("a watch of what is empty");
+    let mut never = behind.watch("nothing", Revision(1)).expect("a watch of an empty collection");
     let waiting = tokio::spawn(async move { pods.next().await.map(|batch| batch.events.len()) });
     tokio::time::sleep(Duration::from_millis(5)).await;
     put(&ahead, "pods", "a", "2", 0);
     put(&ahead, "pods", "b", "1", 0);
-    behind.install(&ahead.image().encode()).expect("what was encoded");
+    behind.install(&ahead.image().encode()).expect("encoded data decodes");
     assert_eq!(waiting.await.expect("it ends"), Ok(2));
-    assert_eq!(never.poll().expect("nothing is no compaction").events.len(), 0);
+    assert_eq!(never.poll().expect("an empty collection is not compacted").events.len(), 0);
     assert_eq!(never.cursor(), Revision(3));
     put(&behind, "nothing", "a", "1", 0);
     assert_eq!(never.next().await.expect("an event").events.len(), 1);
@@ -216,7 +216,8 @@ fn shared_bodies_are_held_once_and_stay_so_through_an_image() {
             space
         })
         .collect();
-    let restored = Space::restore(Limits::default(), &spaces[0].image().encode()).expect("what was encoded");
+    let restored =
+        Space::restore(Limits::default(), &spaces[0].image().encode()).expect("encoded data decodes");
     let key = Key::new("clusterroles", "admin");
     let held = |space: &Space| space.get(&key).expect("it was put").value.body.as_ptr();
     let first = held(&spaces[0]);

@@ -146,7 +146,7 @@ impl Checkpoint {
     ) -> Result<(Checkpoint, Format), DecodeError> {
         let mut from = Reader::new(bytes);
         if from.take(MAGIC.len())? != MAGIC {
-            return Err(from.invalid("no checkpoint"));
+            return Err(from.invalid("not a checkpoint"));
         }
         let sum = from.take(4)?;
         if crc32fast::hash(&bytes[CONTENT_AT..]).to_le_bytes() != sum {
@@ -156,17 +156,17 @@ impl Checkpoint {
         if from.take(16)? != tenant.as_uuid().as_bytes() {
             return Err(from.invalid("the checkpoint of another cluster"));
         }
-        let applied =
-            codec::read_position(&mut from)?.ok_or_else(|| from.invalid("a checkpoint of nothing"))?;
+        let applied = codec::read_position(&mut from)?
+            .ok_or_else(|| from.invalid("a checkpoint without an applied position"))?;
         let membership = codec::read_stored_membership(&mut from)?;
         let image = match (format.sealed, seal) {
             (true, Some(seal)) => {
                 let opened = Bytes::from(unseal(&mut from, seal, applied)?);
                 read_image(&mut Reader::new(&opened), &opened)?
             }
-            (true, None) => return Err(from.invalid("a sealed checkpoint, and no key")),
+            (true, None) => return Err(from.invalid("the checkpoint is encrypted, but there is no key")),
             (_, Some(seal)) if !seal.allows_plain(applied.index) => {
-                return Err(from.invalid("a checkpoint without a seal"));
+                return Err(from.invalid("the checkpoint is unexpectedly unencrypted"));
             }
             _ => read_image(&mut from, bytes)?,
         };
@@ -179,7 +179,7 @@ fn read_image(from: &mut Reader<'_>, all: &Bytes) -> Result<Bytes, DecodeError> 
     match from.byte()? {
         PLAIN => Ok(all.slice(all.len() - from.left()..)),
         DEFLATED => Ok(codec::inflate(from)?.into()),
-        _ => Err(from.invalid("packing")),
+        _ => Err(from.invalid("compression tag")),
     }
 }
 
@@ -192,7 +192,7 @@ fn unseal(from: &mut Reader<'_>, seal: &Seal, applied: Position) -> Result<Vec<u
         piece.extend_from_slice(from.slice()?);
         let last = from.left() == 0;
         let opened = seal.unseal(Piece::Checkpoint { applied, number, last }, &mut piece);
-        whole.extend_from_slice(opened.ok_or_else(|| from.invalid("a piece that another key sealed"))?);
+        whole.extend_from_slice(opened.ok_or_else(|| from.invalid("a chunk is encrypted with another key"))?);
         if last {
             break;
         }
@@ -310,7 +310,7 @@ impl Checkpoints {
         self.files.rename(&unfinished(tenant), &name(tenant))?;
         self.files.sync_directory()?;
         if let Err(error) = self.parts.retain(tenant, |number| manifest.parts.contains_key(number)) {
-            tracing::warn!(%tenant, %error, "parts of an old checkpoint stay for now");
+            tracing::warn!(%tenant, %error, "failed to remove parts of an old checkpoint");
         }
         Ok(bytes + manifest.parts_bytes())
     }
@@ -375,7 +375,7 @@ impl Checkpoints {
         // More likely the log is not the one that belongs to them than that all were deleted halfway; and a key that
         // is destroyed does not come back.
         if tenants.is_empty() && !files.is_empty() {
-            tracing::warn!("the log has no cluster, and there are checkpoints; they stay");
+            tracing::warn!("the log contains no cluster but checkpoints exist; keeping them");
             return Ok(());
         }
         let tenants: HashSet<TenantId> = tenants.iter().copied().collect();

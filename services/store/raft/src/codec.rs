@@ -137,10 +137,12 @@ fn unseal(
         (Some(seal), Some(&SEALED)) => {
             let mut sealed = body[1..].to_vec();
             let plain = seal.unseal(Piece::Entry(position), &mut sealed);
-            decode(position, plain.ok_or_else(|| wrong("an entry that another key sealed"))?)
+            decode(position, plain.ok_or_else(|| wrong("the entry is encrypted with another key"))?)
         }
-        (Some(seal), _) if !seal.allows_plain(position.index) => Err(wrong("an entry without a seal")),
-        (None, Some(&SEALED)) => Err(wrong("a sealed entry, and no key")),
+        (Some(seal), _) if !seal.allows_plain(position.index) => {
+            Err(wrong("the entry is unexpectedly unencrypted"))
+        }
+        (None, Some(&SEALED)) => Err(wrong("the entry is encrypted, but there is no key")),
         _ => decode(position, &body),
     }
 }
@@ -151,7 +153,7 @@ fn decompress(from: &mut Reader<'_>) -> Result<Vec<u8>, DecodeError> {
     let packed = from.take(from.left())?;
     // LZ4 shrinks 255-fold at best.
     if length > LARGEST.min(packed.len().saturating_mul(255)) as u64 {
-        return Err(from.invalid("an entry that would fill the memory"));
+        return Err(from.invalid("the decompressed entry would be too large"));
     }
     let plain = lz4_flex::decompress(packed, length as usize).ok();
     plain.filter(|plain| plain.len() as u64 == length).ok_or_else(|| from.invalid("a compressed entry"))
@@ -170,7 +172,7 @@ pub(crate) fn deflate(to: &mut Writer, plain: &[u8]) {
 pub(crate) fn inflate(from: &mut Reader<'_>) -> Result<Vec<u8>, DecodeError> {
     let length = from.number()?;
     if length > LARGEST as u64 {
-        return Err(from.invalid("an entry that would fill the memory"));
+        return Err(from.invalid("the decompressed entry would be too large"));
     }
     let packed = from.take(from.left())?;
     // Deflate shrinks a thousandfold at best, so a lie about the length costs little.
@@ -309,12 +311,12 @@ mod tests {
         ];
         for payload in payloads {
             let body = encode_payload(&payload);
-            let entry = decode_entry(at, &body).expect("what was encoded");
+            let entry = decode_entry(at, &body).expect("encoded data decodes");
             assert_eq!(position(&entry.log_id), at);
             match (&entry.payload, &payload) {
                 (Payload::Normal(found), Payload::Normal(given)) => {
                     assert_eq!(found.command(), given.command());
-                    assert!(body.len() < 40_000, "a long command is packed: {} bytes", body.len());
+                    assert!(body.len() < 40_000, "a long command is compressed: {} bytes", body.len());
                 }
                 (Payload::Membership(found), Payload::Membership(given)) => assert_eq!(found, given),
                 (Payload::Blank, Payload::Blank) => {}
@@ -328,7 +330,7 @@ mod tests {
         let mut to = Writer::default();
         to.byte(COMMAND_DEFLATED);
         deflate(&mut to, &command(20_000).encode());
-        let entry = decode_entry(Position::default(), &to.finish()).expect("it was written so");
+        let entry = decode_entry(Position::default(), &to.finish()).expect("the old format decodes");
         assert!(matches!(entry.payload, Payload::Normal(found) if **found.command() == command(20_000)));
     }
 
@@ -340,7 +342,7 @@ mod tests {
             let membership = StoredMembership::new(Some(log_id(applied)), membership());
             let checkpoint = Checkpoint { applied, membership: membership.clone(), image: image.clone() };
             let bytes = Bytes::from(checkpoint.encode(tenants[0]));
-            let found = Checkpoint::decode(tenants[0], &bytes).expect("what was encoded");
+            let found = Checkpoint::decode(tenants[0], &bytes).expect("encoded data decodes");
             assert_eq!((found.applied, found.membership, found.image), (applied, membership, image));
             assert!(Checkpoint::decode(tenants[1], &bytes).is_err(), "another cluster's");
             for place in [0, 9, 13, 30, bytes.len() / 2, bytes.len() - 1] {

@@ -53,7 +53,7 @@ impl DataKeys {
         let Some((plain_below, Unwrapped { key, stale })) = self.read(tenant)? else { return Ok(None) };
         if stale && let Err(error) = self.write(tenant, &key, plain_below) {
             // The disk may be full. What is there can be read, and the next opening tries again.
-            tracing::warn!(%tenant, %error, "a data key stays wrapped by an old key");
+            tracing::warn!(%tenant, %error, "failed to rewrap a data key; it stays wrapped by an old key");
         }
         Seal::new(tenant, key, plain_below).map(Some).map_err(|source| self.unusable(tenant, source))
     }

@@ -45,7 +45,7 @@ impl Member {
         if raft.metrics().borrow_watched().vote != before || !self.give_up_leader(raft).await {
             return;
         }
-        tracing::debug!(%tenant, me = self.replica.id, rank, "standing for election");
+        tracing::debug!(%tenant, me = self.replica.id, rank, "starting an election");
         let voters = raft.metrics().borrow_watched().membership_config.voter_ids().count();
         self.beliefs.refusals.send_replace(0);
         let mut refusals = self.beliefs.refusals.subscribe();
@@ -114,7 +114,8 @@ impl Member {
         let peers = self.replica.peers().into_iter();
         let fit = peers
             .filter(|(peer, cell)| to.is_none_or(|to| to == *cell) && self.standing(*peer) != Standing::Down);
-        let nobody = || to.map_or_else(|| unavailable("no other voter is there"), MembershipError::NoReplica);
+        let nobody =
+            || to.map_or_else(|| unavailable("no other voter is reachable"), MembershipError::NoReplica);
         let (next, cell) = fit
             .max_by_key(|(peer, _)| (matched(&before, *peer), lot(self.tenant(), *peer)))
             .ok_or_else(nobody)?;
@@ -139,7 +140,7 @@ async fn step_down(raft: Raft, term: u64, next: ReplicaId) -> Result<(), Members
     let mut request = VoteRequest::new(Vote::new(term + 1, next), Some(unbeaten));
     request.leadership_transfer = true;
     raft.vote(request).await.map_err(unavailable)?;
-    Err(unavailable("the successor has not taken over in time"))
+    Err(unavailable("the successor did not take over in time"))
 }
 
 /// Orders the replicas of a group: the same on every cell, and different from group to group.

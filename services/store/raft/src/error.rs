@@ -11,13 +11,13 @@ use store_mvcc::{DecodeError, Rejected};
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WriteError {
     /// The command reached the state machine, which declined it: read again, or give up.
-    #[error("the key space declined the command")]
+    #[error("the key space rejected the command")]
     Rejected(#[from] Rejected),
     /// No leader to take it: nothing happened, try again soon.
     #[error("the group has no leader")]
     NoLeader,
     /// It may or may not have happened; `retry_after_ms` is a hint for when asking again makes sense.
-    #[error("the group cannot answer now: {reason}")]
+    #[error("the group is unavailable: {reason}")]
     Unavailable { retry_after_ms: u64, reason: String },
     /// The disk is full. Nothing happened; deletes and reads go on.
     #[error("no space left for the log")]
@@ -33,9 +33,9 @@ pub enum WriteError {
 /// Why a host, or one of its groups, cannot be opened, made or deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    #[error("cannot use the log")]
+    #[error("failed to access the log")]
     Log(#[from] LogError),
-    #[error("cannot {doing} {path}")]
+    #[error("failed to {doing} {path}")]
     Io { doing: &'static str, path: PathBuf, source: io::Error },
     #[error("cluster {0} has no replica here")]
     Unknown(TenantId),
@@ -47,10 +47,10 @@ pub enum HostError {
     )]
     Taken(TenantId),
     /// Only this cluster is affected: its files need repair or its replica a rebuild.
-    #[error("{path} is no checkpoint that this version can read")]
+    #[error("{path} is not a checkpoint that this version can read")]
     Checkpoint { path: PathBuf, source: DecodeError },
     /// Nothing is damaged: its data can be read again once the provider's key is back.
-    #[error("the provider key for cluster {tenant} is not available")]
+    #[error("the key-encryption key for cluster {tenant} is not available")]
     Key { tenant: TenantId, source: io::Error },
     /// This replica's data cannot be read before that file is back; other replicas have keys of their own.
     #[error("the data key of cluster {tenant} cannot be read from {path}")]
@@ -60,9 +60,9 @@ pub enum HostError {
     Rotation { tenant: TenantId, source: WriteError },
     #[error("the log of cluster {tenant} is unreadable at index {index}: {reason}")]
     Entry { tenant: TenantId, index: u64, reason: String },
-    #[error("cluster {tenant} cannot start its consensus: {reason}")]
+    #[error("failed to start Raft for cluster {tenant}: {reason}")]
     Consensus { tenant: TenantId, reason: String },
-    #[error("the first command of cluster {tenant} was declined")]
+    #[error("the first command of cluster {tenant} was rejected")]
     Bootstrap { tenant: TenantId, source: WriteError },
     #[error("the host is closed")]
     Closed,

@@ -153,8 +153,8 @@ impl Host {
         match swept.await {
             Ok(Ok(())) => {}
             // Leftovers cost room, nothing else.
-            Ok(Err(error)) => tracing::warn!(%error, "cannot sweep the checkpoints"),
-            Err(error) => tracing::warn!(%error, "cannot sweep the checkpoints"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to remove leftover checkpoint files"),
+            Err(error) => tracing::warn!(%error, "failed to remove leftover checkpoint files"),
         }
         tokio::spawn(upkeep::run(Arc::downgrade(&host)));
         tokio::spawn(rest_round(Arc::downgrade(&host)));
@@ -260,7 +260,7 @@ impl Host {
         let place = cells.iter().position(|cell| *cell == self.config.cell);
         let id = match place {
             Some(place) if founds == (place == 0) => FIRST_REPLICA + place as u64,
-            _ => return Err(consensus("this cell has another place in it".to_owned())),
+            _ => return Err(consensus("this cell has the wrong position in the list of cells".to_owned())),
         };
         let checkpoints = self.checkpoints.clone();
         let sealed = crate::blocking::spawn(move || checkpoints.make_seal(tenant));
@@ -343,7 +343,7 @@ impl Host {
         let failed = |reason: String| Response::Failed { reason }.encode();
         let (address, request) = match Request::decode(message) {
             Ok(request) => request,
-            Err(error) => return failed(format!("a message that is none: {error}")),
+            Err(error) => return failed(format!("failed to decode the message: {error}")),
         };
         // What has not been opened yet is opened, what was closed is not: its owner has done so on purpose, and a
         // replica that came back while it is being deleted would go on in memory without anything on disk.

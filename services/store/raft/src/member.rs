@@ -196,7 +196,7 @@ impl Member {
         let applied = self.replica.applied();
         if self.replica.saved_checkpoint().map(|saved| saved.applied) != applied {
             let saved = storage::save(&self.replica).await;
-            saved.map_err(|error| unavailable(format!("the checkpoint cannot be written: {error}")))?;
+            saved.map_err(|error| unavailable(format!("failed to write the checkpoint: {error}")))?;
         }
         self.shorten_log().await
     }
@@ -209,9 +209,9 @@ impl Member {
         let (member, tenant) = (self.clone(), self.tenant());
         tokio::spawn(async move {
             if let Err(error) = storage::save(&member.replica).await {
-                tracing::warn!(%tenant, %error, "cannot write a checkpoint; the log grows meanwhile");
+                tracing::warn!(%tenant, %error, "failed to write a checkpoint; the log keeps growing");
             } else if let Err(error) = member.shorten_log().await {
-                tracing::warn!(%tenant, %error, "cannot shorten the log");
+                tracing::warn!(%tenant, %error, "failed to shorten the log");
             } else {
                 // A burst may have ended meanwhile.
                 member.checkpoint_if_due();
@@ -242,7 +242,7 @@ impl Member {
         // A leader with peers purges nothing that it is just sending, which may take long.
         let is_purged = |now: &Metrics| now.purged.map(|id| id.index()) >= Some(up_to);
         if is_alone && !until(raft, CHECKPOINT_TIMEOUT, is_purged).await {
-            return Err(unavailable("the log is not purged in time".to_owned()));
+            return Err(unavailable("timed out purging the log".to_owned()));
         }
         Ok(())
     }
@@ -468,7 +468,7 @@ impl Member {
         self.replica.next_generation();
         let replica = self.replica.clone();
         if let Err(error) = crate::blocking::spawn(move || replica.retire()).await {
-            tracing::error!(tenant = %self.tenant(), %error, "a checkpoint may still be in the making");
+            tracing::error!(tenant = %self.tenant(), %error, "failed to wait for a running checkpoint");
         }
         self.replica.space.close();
         self.leadership.send_replace(None);

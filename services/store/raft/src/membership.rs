@@ -52,21 +52,21 @@ pub struct Roster {
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
     /// Ask another replica.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader,
-    #[error("another change of the group's members is under way")]
+    #[error("another membership change is in progress")]
     Busy,
     /// Read the membership again, and decide again.
-    #[error("the request is about membership {asked}, and the group is at {found}")]
+    #[error("the request is about membership {asked}, but the group is at membership {found}")]
     Stale { asked: u64, found: u64 },
-    #[error("cell {0} has no replica that could take this part")]
+    #[error("cell {0} has no suitable replica")]
     NoReplica(CellId),
     #[error("the replica on cell {0} has not caught up")]
     Lagging(CellId),
     /// It may or may not have happened.
     #[error("the group cannot change its members now: {0}")]
     Unavailable(String),
-    #[error("the replica cannot be made")]
+    #[error("failed to create the replica")]
     Host(#[from] HostError),
 }
 
@@ -100,7 +100,7 @@ impl Directory {
 
     pub(crate) fn oust(&self, tenant: TenantId, replica: ReplicaId, reason: &str) {
         if self.ousted.write().insert(tenant, (replica, reason.to_owned())).is_none() {
-            tracing::warn!(%tenant, replica, reason, "this replica takes no more part in its group");
+            tracing::warn!(%tenant, replica, reason, "this replica is no longer a member of its group");
         }
     }
 

@@ -180,8 +180,8 @@ impl Request {
                 let leader_commit = read_log_id(&mut from)?;
                 let mut entries = Vec::new();
                 for _ in 0..from.count(4)? {
-                    let at =
-                        codec::read_position(&mut from)?.ok_or_else(|| from.invalid("entry of no place"))?;
+                    let at = codec::read_position(&mut from)?
+                        .ok_or_else(|| from.invalid("an entry without a position"))?;
                     entries.push(codec::decode_entry(at, from.slice()?)?);
                 }
                 Request::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })

@@ -75,7 +75,7 @@ impl Link {
             return Err(Unreachable::from_string(message).into());
         };
         if self.directory.is_ousted(self.tenant, self.address.from) {
-            return Err(Unreachable::from_string("this replica is no member").into());
+            return Err(Unreachable::from_string("this replica is no longer a member").into());
         }
         let call = transport.call(self.cell, self.tenant, request.encode(self.address));
         let answer = match tokio::time::timeout(patience, call).await {
@@ -154,7 +154,7 @@ impl Link {
 }
 
 fn unexpected() -> NetworkError<Types> {
-    NetworkError::from_string("the answer is to another question")
+    NetworkError::from_string("the response does not match the request")
 }
 
 impl RaftNetworkFactory<Types> for Network {

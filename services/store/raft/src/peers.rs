@@ -195,12 +195,12 @@ mod tests {
         let leader = Some((3, 2));
         let (other, mine) = (Some((4, 3)), Some((5, 1)));
         let rows: Vec<(&str, View, Vec<Step>)> = vec![
-            ("nobody leads", view(None, Standing::Down), vec![Step::Campaign]),
+            ("no leader", view(None, Standing::Down), vec![Step::Campaign]),
             ("this one leads", view(mine, Standing::Down), vec![]),
-            ("found on disk, not heard yet", view(leader, UP), vec![Step::Probe]),
+            ("found on disk, not confirmed yet", view(leader, UP), vec![Step::Probe]),
             ("its cell is down", view(leader, Standing::Down), vec![Step::Campaign]),
             ("it is back in time", view(leader, UP), vec![Step::Probe]),
-            ("its cell was started anew", view(leader, REBORN), vec![Step::Campaign]),
+            ("its cell restarted", view(leader, REBORN), vec![Step::Campaign]),
             ("another one leads", view(other, REBORN), vec![Step::Probe]),
             ("without the first command", View { may_stand: false, ..view(None, UP) }, vec![]),
         ];
@@ -211,7 +211,7 @@ mod tests {
             now += Duration::from_secs(5);
         }
         beliefs.heard((4, 3));
-        assert_eq!(within_a_second(&beliefs, view(other, REBORN), now), [], "heard");
+        assert_eq!(within_a_second(&beliefs, view(other, REBORN), now), [], "confirmed");
         beliefs.depose((4, 3));
         assert!(beliefs.is_deposed());
         now += Duration::from_secs(5);

@@ -104,7 +104,7 @@ impl Member {
         let member = self.clone();
         tokio::spawn(async move {
             if let Err(error) = member.settle_now().await {
-                tracing::debug!(tenant = %member.tenant(), %error, "the membership is not settled yet");
+                tracing::debug!(tenant = %member.tenant(), %error, "failed to repair the membership; retrying");
             }
         });
     }

@@ -200,7 +200,10 @@ impl Replica {
             return Err(HostError::Entry {
                 tenant: self.tenant,
                 index: next,
-                reason: format!("it is purged up to {}, and no checkpoint reaches so far", purged.index),
+                reason: format!(
+                    "it is purged up to {}, and no checkpoint covers those entries",
+                    purged.index
+                ),
             });
         }
         let end = state.next_index();
@@ -246,7 +249,7 @@ impl Replica {
     pub(crate) fn apply(&self, generation: u64, entry: &Entry) -> io::Result<Reply> {
         let mut progress = self.progress.lock();
         if progress.generation != generation {
-            return Err(io::Error::other("this opening of the group has ended"));
+            return Err(io::Error::other("this Raft instance has been closed"));
         }
         let at = position(&entry.log_id);
         if progress.applied.is_some_and(|applied| at.index <= applied.index) {
@@ -445,7 +448,7 @@ impl Replica {
         };
         read().or_else(|error| {
             self.save_as(Mode::Rewrite)?;
-            tracing::warn!(tenant = %self.tenant, %error, "the checkpoint was unreadable and is written anew");
+            tracing::warn!(tenant = %self.tenant, %error, "failed to read the checkpoint; rewrote it from memory");
             read()
         })
     }
@@ -515,7 +518,7 @@ impl Replica {
         }
         let mut progress = self.progress.lock();
         if progress.generation != generation {
-            return Err(io::Error::other("this opening of the group has ended"));
+            return Err(io::Error::other("this Raft instance has been closed"));
         }
         let save = || self.checkpoints.save(self.seal.as_ref(), self.tenant, checkpoint);
         save()

@@ -92,12 +92,14 @@ impl Member {
             self.route(Arc::new(command), encoded).await
         };
         tokio::pin!(work);
-        let late = || unavailable("the write takes too long".to_owned());
+        let late = || unavailable("the write timed out".to_owned());
         if self.has_peers() {
             match tokio::time::timeout(QUORUM_PATIENCE + LEADER_POLL, &mut work).await {
                 Ok(done) => return Ok(done??),
                 Err(_) if !self.has_quorum() => {
-                    return Err(unavailable("most of the cluster's replicas are away".to_owned()));
+                    return Err(unavailable(
+                        "a majority of the cluster's replicas is unreachable".to_owned(),
+                    ));
                 }
                 // A slow disk, or a long queue before it.
                 Err(_) => {}
@@ -195,10 +197,10 @@ impl Member {
             Ok(Response::Failed { reason }) | Err(Unanswered::Lost(reason)) => {
                 return Err(unavailable(reason));
             }
-            Ok(_) => return Err(unavailable("the leader answers another question".to_owned())),
+            Ok(_) => return Err(unavailable("the leader's response does not match the request".to_owned())),
         };
         let outcome = expecting.outcome(at).await;
-        outcome.ok_or_else(|| unavailable("it is not known here what came of the write".to_owned()))
+        outcome.ok_or_else(|| unavailable("the result of the write is unknown on this replica".to_owned()))
     }
 
     pub(crate) async fn read_index(self: &Arc<Self>) -> Result<Revision, WriteError> {
@@ -216,7 +218,7 @@ impl Member {
             }
             Ok(self.space().revision())
         };
-        let late = |_| unavailable("the cluster's replicas do not answer in time".to_owned());
+        let late = |_| unavailable("the cluster's replicas did not respond in time".to_owned());
         tokio::time::timeout(QUORUM_PATIENCE + LEADER_POLL, work).await.map_err(late)?
     }
 
@@ -336,7 +338,7 @@ impl Member {
                 let view = self.view(raft);
                 let leads = view.leader.is_some_and(|(_, leader)| leader == view.me) && self.has_quorum();
                 if leads || (!deposed && self.beliefs.trusts_leader(&view)) {
-                    return Err("the leader is there".to_owned());
+                    return Err("the leader is alive".to_owned());
                 }
                 self.give_up_leader(raft).await;
                 Response::Vote(raft.pre_vote(vote).await.map_err(|error| error.to_string())?)
@@ -388,12 +390,14 @@ impl Member {
         }
         let nowhere = Position { term: 0, index: 0 };
         let decoded = codec::decode_entry(nowhere, &entry).map_err(|error| error.to_string())?;
-        let Payload::Normal(proposal) = decoded.payload else { return Err("no command".to_owned()) };
+        let Payload::Normal(proposal) = decoded.payload else {
+            return Err("the forwarded entry is not a command".to_owned());
+        };
         if proposal.command().fence.is_some() {
-            return Err("a loop's write from another replica".to_owned());
+            return Err("a fenced write cannot be forwarded".to_owned());
         }
         if entry.len() > self.replica.command_limit() {
-            return Err("a command over the limit".to_owned());
+            return Err("the command exceeds the size limit".to_owned());
         }
         let _room = self.room_for(&entry).await.map_err(|error| error.to_string())?;
         match self.take(proposal.command().clone(), entry).await {
@@ -431,16 +435,18 @@ impl Member {
         part: &[u8],
     ) -> Result<Option<Bytes>, String> {
         if total > MAX_SNAPSHOT_BYTES {
-            return Err(format!("a snapshot of {total} bytes"));
+            return Err(format!("a snapshot of {total} bytes exceeds the size limit"));
         }
         let mut slot = self.receiving.lock().await;
         if offset == 0 {
             *slot = Some(Receiving { vote, number, bytes: BytesMut::new(), at: Instant::now() });
         }
-        let Some(receiving) = slot.as_mut() else { return Err("a snapshot from its middle".to_owned()) };
+        let Some(receiving) = slot.as_mut() else {
+            return Err("received a snapshot part without the first part".to_owned());
+        };
         let expected = receiving.bytes.len() as u64;
         if receiving.vote != vote || receiving.number != number || expected != offset {
-            return Err(format!("a part at {offset} where {expected} is next"));
+            return Err(format!("received a snapshot part at offset {offset}, expected {expected}"));
         }
         receiving.bytes.extend_from_slice(part);
         receiving.at = Instant::now();
@@ -449,7 +455,7 @@ impl Member {
             std::cmp::Ordering::Equal => Ok(slot.take().map(|receiving| receiving.bytes.freeze())),
             std::cmp::Ordering::Greater => {
                 *slot = None;
-                Err("a snapshot that is longer than it says".to_owned())
+                Err("the snapshot is longer than its stated size".to_owned())
             }
         }
     }

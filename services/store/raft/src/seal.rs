@@ -64,7 +64,7 @@ impl Keys {
     fn new(bytes: Vec<u8>) -> io::Result<Keys> {
         let key = |bytes: &[u8]| {
             RandomizedNonceKey::new(&AES_256_GCM_SIV, bytes)
-                .map_err(|_| io::Error::other("a data key of another length"))
+                .map_err(|_| io::Error::other("the data key has the wrong length"))
         };
         let (current, retiring) = bytes.split_at(KEY_BYTES.min(bytes.len()));
         let retiring = (!retiring.is_empty()).then(|| key(retiring)).transpose()?;
@@ -129,7 +129,7 @@ impl Seal {
             self.keys.read().current.seal_in_place_append_tag(Aad::from(self.label(piece)), &mut sealed);
         // It fails for want of random numbers, which the system has had since it started, and for pieces of many
         // gigabytes, which there are none of.
-        bytes.extend_from_slice(nonce.expect("sealing cannot fail").as_ref());
+        bytes.extend_from_slice(nonce.expect("encryption cannot fail").as_ref());
     }
 
     /// The inverse of [`Seal::seal`]: what was sealed, in the place where it lies.
@@ -198,6 +198,6 @@ impl<'a> Extend<&'a u8> for Tail<'_> {
 /// A key that nobody has seen.
 pub(crate) fn new_key() -> Vec<u8> {
     let mut key = vec![0; KEY_BYTES];
-    aws_lc_rs::rand::fill(&mut key).expect("the system has had random numbers since it started");
+    aws_lc_rs::rand::fill(&mut key).expect("the system random number source is available");
     key
 }

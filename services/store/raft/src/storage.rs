@@ -260,7 +260,7 @@ impl RaftStateMachine<Types> for Machine {
         blocking(move || {
             let checkpoint = snapshot.open()?;
             if Some(checkpoint.applied) != expected {
-                return Err(io::Error::other("the snapshot is not of the announced position"));
+                return Err(io::Error::other("the snapshot does not match the announced position"));
             }
             replica.install(generation, &checkpoint)
         })
@@ -288,7 +288,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             save(&self.replica).await?;
         }
         let saved =
-            self.replica.saved_checkpoint().ok_or_else(|| io::Error::other("the checkpoint is gone"))?;
+            self.replica.saved_checkpoint().ok_or_else(|| io::Error::other("the checkpoint is missing"))?;
         Ok(stored(&self.replica, saved))
     }
 }

@@ -59,7 +59,7 @@ impl Proposal {
     }
 
     pub(crate) fn command(&self) -> &Arc<Command> {
-        self.command.as_ref().expect("what is in transit is only sent")
+        self.command.as_ref().expect("a proposal in transit is never applied")
     }
 }
 

@@ -30,7 +30,7 @@ impl std::fmt::Debug for KeyFile {
 impl KeyFile {
     pub fn read(path: &Path) -> io::Result<KeyFile> {
         let wrong = |line: usize| {
-            let text = format!("line {} is no key of 64 hexadecimal digits", line + 1);
+            let text = format!("line {} is not a key of 64 hexadecimal digits", line + 1);
             io::Error::new(io::ErrorKind::InvalidData, text)
         };
         let mut keys = Vec::new();
@@ -47,7 +47,7 @@ impl KeyFile {
     /// Makes the file with a new key in it, durable when this returns. One that is there is never replaced.
     pub fn make(path: &Path) -> io::Result<KeyFile> {
         let mut key = [0; 32];
-        aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("no random numbers"))?;
+        aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("failed to generate random bytes"))?;
         let unfinished = path.with_extension("unfinished");
         let mut file =
             OpenOptions::new().mode(0o600).write(true).create(true).truncate(true).open(&unfinished)?;
@@ -67,7 +67,7 @@ impl Vault for KeyFile {
         let mut wrapped = key.to_vec();
         let nonce = self.keys.read()[0]
             .seal_in_place_append_tag(Aad::from(tenant.as_uuid().as_bytes()), &mut wrapped);
-        let nonce = nonce.map_err(|_| io::Error::other("no random numbers"))?;
+        let nonce = nonce.map_err(|_| io::Error::other("failed to generate random bytes"))?;
         wrapped.extend_from_slice(nonce.as_ref());
         Ok(wrapped)
     }

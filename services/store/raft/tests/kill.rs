@@ -31,7 +31,7 @@ fn config(directory: &Path) -> HostConfig {
     config.rest_after = Duration::from_millis(20);
     let key = directory.join("provider.key");
     let key = if key.exists() { KeyFile::read(&key) } else { KeyFile::make(&key) };
-    config.vault = Some(Arc::new(key.expect("the provider's key")));
+    config.vault = Some(Arc::new(key.expect("the key-encryption key")));
     config
 }
 

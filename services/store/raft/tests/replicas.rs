@@ -51,12 +51,15 @@ async fn any_replica_takes_writes_and_reads_its_own_and_others() {
             assert!(group.space().get(&key(&name)).is_some(), "visible where it was acknowledged");
             let other = cells.group((place + 1) % 3).await;
             assert!(other.read_index().await.expect("a barrier") >= Revision(revision));
-            assert!(other.space().get(&key(&name)).is_some(), "visible elsewhere to who asks");
+            assert!(
+                other.space().get(&key(&name)).is_some(),
+                "visible on another replica after a read index"
+            );
             // A refusal is the same wherever it is asked for.
             let again = other.write(create(&name)).await;
             match again {
                 Err(WriteError::Rejected(store_mvcc::Rejected::Conflict { found, .. })) => {
-                    assert_eq!(found.expect("what is there").modified, Revision(revision));
+                    assert_eq!(found.expect("the existing entry").modified, Revision(revision));
                 }
                 other => panic!("{other:?}"),
             }
@@ -179,7 +182,11 @@ async fn a_cell_that_stops_hands_its_leadership_over() {
     cells.stop(leader).await;
     let began = Instant::now();
     cells.group((leader + 1) % 3).await.write(create("after")).await.expect("a write");
-    assert!(began.elapsed() < Duration::from_millis(400), "nobody had to miss it: {:?}", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_millis(400),
+        "no failure detection should be needed: {:?}",
+        began.elapsed()
+    );
     cells.close().await;
 }
 
@@ -401,9 +408,9 @@ async fn a_stranger_is_not_answered_in_a_group() {
     let answer = host.receive(cells.tenant, stranger, &takeover).await;
     assert!(String::from_utf8_lossy(&answer).contains("has no replica"), "{answer:?}");
     let answer = host.receive(cells.tenant, cells.ids[1], &message).await;
-    assert_eq!(answer[..2], [3, 10], "a member's is taken: {answer:?}");
+    assert_eq!(answer[..2], [3, 10], "a member's write is accepted: {answer:?}");
     let answer = host.receive(cells.tenant, cells.ids[1], b"nonsense").await;
-    assert!(String::from_utf8_lossy(&answer).contains("none"), "{answer:?}");
+    assert!(String::from_utf8_lossy(&answer).contains("failed to decode"), "{answer:?}");
     cells.close().await;
 }
 
@@ -417,7 +424,7 @@ async fn a_group_without_peers_rests_on_a_host_that_has_some() {
     assert_eq!(host.awake(), 2);
     let deadline = Instant::now() + Duration::from_secs(30);
     while host.awake() > 1 {
-        assert!(Instant::now() < deadline, "being looked after keeps its Raft open");
+        assert!(Instant::now() < deadline, "the tick loop keeps its Raft open");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let fence = Some(alone.leads_in().expect("it leads on"));
@@ -447,7 +454,7 @@ async fn large_entries_travel_a_few_at_a_time_and_only_to_who_lacks_them() {
     cells.kill(0, Crash::Lost).await;
     cells.group(cells.leader(&[1, 2]).await).await.write(create("after")).await.expect("a write");
     let longest = cells.net.longest.load(Ordering::Relaxed);
-    assert!(longest < 1 << 10, "a new leader has sent {longest} bytes of what everybody has");
+    assert!(longest < 1 << 10, "a new leader sent {longest} bytes that all replicas already have");
     cells.close().await;
 }
 
@@ -462,11 +469,11 @@ async fn a_renewed_raft_changes_neither_leader_nor_term() {
             group
                 .write(Command { fence, ..create(&format!("{round}-{number}")) })
                 .await
-                .expect("a loop's write");
+                .expect("a fenced write");
         }
         let deadline = Instant::now() + Duration::from_secs(20);
         while (0..3).any(|place| cells.host(place).renewals() < round) {
-            assert!(Instant::now() < deadline, "no renewal in round {round}");
+            assert!(Instant::now() < deadline, "Raft was not reopened in round {round}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert_eq!(cells.group(1).await.read_index().await.expect("a barrier"), Revision(10 * round));

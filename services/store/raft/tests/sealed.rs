@@ -30,7 +30,7 @@ async fn write(group: &Group, name: &str, bytes: usize) {
 fn leaks(directory: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for part in ["log", "checkpoints"] {
-        for file in std::fs::read_dir(directory.join(part)).expect("a folder") {
+        for file in std::fs::read_dir(directory.join(part)).expect("a directory") {
             let path = file.expect("a file").path();
             let bytes = std::fs::read(&path).expect("its bytes");
             if bytes.windows(SECRET.len()).any(|window| window == SECRET.as_bytes()) {
@@ -96,7 +96,7 @@ async fn what_was_written_before_there_was_a_key_is_sealed_from_then_on() {
     fill(&host, tenant, SIZES[1]).await;
     host.close().await;
     drop(host);
-    assert!(!leaks(&store).is_empty(), "it was written as it is");
+    assert!(!leaks(&store).is_empty(), "the data was written unencrypted");
 
     for round in 0..2 {
         let host = Host::open(&store, config(Some(&key))).await.expect("open");

@@ -216,7 +216,7 @@ fn over_quota_only_what_shrinks_goes_through() {
 fn a_loop_that_outlived_its_term_writes_nothing() {
     everywhere(|mut world| async move {
         let group = world.next_leading().await;
-        let term = group.leads_in().expect("somebody leads");
+        let term = group.leads_in().expect("this replica is the leader");
         for (fence, expected) in [
             (None, "at 1"),
             (Some(term), "at 2"),
@@ -312,7 +312,7 @@ fn expired_entries_are_deleted_when_told_the_time() {
         assert_eq!(
             group.delete_expired(100).await.expect("a sweep"),
             1_200,
-            "or Events outrun their deletion"
+            "otherwise Events could be created faster than they are deleted"
         );
     });
 }
@@ -441,7 +441,7 @@ async fn raft_rests_and_wakes_without_anybody_noticing() {
     let mut watch = group.space().watch("things", Revision(0)).expect("a watch");
     let write = async |name: String| {
         let command = Command { fence, ..command(vec![put(&name, "x", Expect::Absent)]) };
-        group.write(command).await.expect("every write is answered, in the first term");
+        group.write(command).await.expect("every write succeeds in the first term");
     };
     for round in 0..4 {
         write(format!("{round}")).await;
@@ -459,7 +459,7 @@ async fn raft_rests_and_wakes_without_anybody_noticing() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        rested.await.expect("it goes to rest");
+        rested.await.expect("Raft is suspended");
     }
     write("last".to_owned()).await;
     let _ = tokio::task::unconstrained(write("abandoned".to_owned())).now_or_never();
@@ -554,7 +554,7 @@ async fn deletes_make_room_on_a_full_disk() {
     }
     assert!(written > 10, "{written}");
     let mark = Command { leads_to_delete: true, ..command(vec![put("0", "going", Expect::Any)]) };
-    group.write(mark).await.expect("so does what leads to a delete");
+    group.write(mark).await.expect("a write that leads to a delete is accepted");
     for name in 0..written {
         group.write(command(vec![delete(&name.to_string(), Expect::Any)])).await.expect("deletes go on");
     }

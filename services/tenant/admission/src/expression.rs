@@ -724,7 +724,7 @@ mod tests {
         assert_eq!(
             again.eval("", &program, &mut little).unwrap_err(),
             Failed::Budget,
-            "variables are paid for"
+            "the cost of variables is charged to the budget"
         );
     }
 

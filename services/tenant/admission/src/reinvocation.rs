@@ -147,6 +147,6 @@ mod tests {
         let all = Reinvocation::default();
         all.may_repeat(Who::Webhooks, "a");
         assert!(!all.begin_second());
-        assert!(!all.skips(Who::Webhooks, "b"), "the first round skips nobody");
+        assert!(!all.skips(Who::Webhooks, "b"), "the first pass skips nothing");
     }
 }

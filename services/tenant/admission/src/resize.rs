@@ -137,7 +137,7 @@ mod tests {
                 (Some((why, reason)), Some((message, cause))) => {
                     assert!(message.ends_with(why) && cause == reason, "{message} {cause}");
                 }
-                (wanted, seen) => panic!("{node} {cpu} {memory}: wanted {wanted:?}, got {seen:?}"),
+                (wanted, seen) => panic!("{node} {cpu} {memory}: expected {wanted:?}, got {seen:?}"),
             }
         }
         // What does not change its spec is nobody's resize.

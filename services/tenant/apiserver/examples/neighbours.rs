@@ -53,7 +53,7 @@ fn main() -> Result<()> {
             tokio::spawn(async move { while send(&mut connection, "GET", MAPS, TABLE, "").await.is_ok() {} });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        measure(&format!("the same, while {FLOODING} clients flood its neighbour"), &quiet, server).await?;
+        measure(&format!("the same, while {FLOODING} clients flood its neighbor"), &quiet, server).await?;
         measure("in the flooded cluster", &flooded, server).await
     })?;
     clients.shutdown_background();

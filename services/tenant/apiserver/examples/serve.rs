@@ -70,7 +70,7 @@ async fn main() -> Result<()> {
         "admin",
         &identity,
     );
-    std::fs::write(&path, config).with_context(|| format!("cannot write {path}"))?;
+    std::fs::write(&path, config).with_context(|| format!("failed to write {path}"))?;
     println!("serving https://{address} as {server_name}; kubeconfig in {path}");
     loop {
         tokio::select! {

@@ -51,7 +51,7 @@ pub async fn keep(plane: Arc<ControlPlane>, term: Term) {
                 match register_built_in(&plane, &api, &space).await {
                     Ok(()) => built_in_are_todays = true,
                     Err(status) => {
-                        tracing::debug!(error = %status, "APIServices of built-in groups are not up to date");
+                        tracing::debug!(error = %status, "failed to reconcile APIServices of built-in groups");
                     }
                 }
             }
@@ -117,7 +117,7 @@ async fn round(plane: &Arc<ControlPlane>, api: &SharedApi, space: &Arc<Space>) -
     let objects: Vec<Arc<Object>> =
         space.snapshot(COLLECTION).range("", None).filter_map(|entry| object(entry).ok()).collect();
     if let Err(status) = register_custom(plane, api, &objects).await {
-        tracing::debug!(error = %status, "APIServices of custom groups are not up to date");
+        tracing::debug!(error = %status, "failed to reconcile APIServices of custom groups");
         return Some(WORRIED);
     }
     let elsewhere: Vec<(Arc<Object>, Elsewhere)> =
@@ -130,7 +130,7 @@ async fn round(plane: &Arc<ControlPlane>, api: &SharedApi, space: &Arc<Space>) -
         let found = look(plane, &services, service).await;
         let fine = found.0;
         if let Err(status) = note(plane, api, object, found).await {
-            tracing::debug!(service = %service.name, error = %status, "availability is not written");
+            tracing::debug!(service = %service.name, error = %status, "failed to update APIService availability");
             return false;
         }
         fine

@@ -210,13 +210,13 @@ mod tests {
             tokio::time::sleep(READER_PATIENCE / 2).await;
         }
         tokio::time::sleep(READER_PATIENCE * 3).await;
-        assert_eq!(Arc::strong_count(&held), 1, "what the body held is free");
+        assert_eq!(Arc::strong_count(&held), 1, "the body's resources are released");
         assert!(read.frame().await.unwrap().is_err());
 
         let mut waits = of(&held, true);
         assert!(waits.frame().await.unwrap().is_ok());
         assert!(waits.frame().now_or_never().is_none());
         tokio::time::sleep(READER_PATIENCE * 10).await;
-        assert!(waits.frame().now_or_never().is_none(), "who has nothing to read is not late");
+        assert!(waits.frame().now_or_never().is_none(), "a reader waiting for data does not time out");
     }
 }

@@ -32,13 +32,13 @@ pub async fn answer(call: &Call, at: &ResourcePath, resource: &Resource) -> Resu
     let group = call.plane.registry().group();
     let store_error = match tokio::time::timeout(PATIENCE, group.read_index()).await {
         Ok(answer) => answer.err().map(|cause| cause.to_string()),
-        Err(_) => Some(format!("no answer in {} s", PATIENCE.as_secs())),
+        Err(_) => Some(format!("no response within {} s", PATIENCE.as_secs())),
     };
     let mut items = Vec::new();
     for (name, lease) in COMPONENTS.into_iter().filter(|(name, _)| at.name.is_empty() || at.name == *name) {
         let missing = lease
             .filter(|lease| group.space().get(&Key::new("leases", format!("kube-system/{lease}"))).is_none());
-        let error = store_error.clone().or(missing.map(|lease| format!("nobody holds the Lease {lease}")));
+        let error = store_error.clone().or(missing.map(|lease| format!("Lease {lease} has no holder")));
         items.push(status(name, error)?);
     }
     if call.info.verb == "get" {

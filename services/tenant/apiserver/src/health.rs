@@ -98,7 +98,7 @@ async fn run(call: &Call, name: &str) -> Result<(), String> {
         "raft" => match tokio::time::timeout(PATIENCE, call.plane.registry().group().read_index()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(cause)) => Err(cause.to_string()),
-            Err(_) => Err(format!("no answer in {} s", PATIENCE.as_secs())),
+            Err(_) => Err(format!("no response within {} s", PATIENCE.as_secs())),
         },
         "shutdown" if call.plane.tasks.stopping().is_cancelled() => {
             Err("process is shutting down".to_owned())

@@ -87,7 +87,7 @@ impl Outbound for Home {
             return self.elsewhere.call(to, request, limits).await;
         }
         if OWN_REQUEST.try_with(|()| ()).is_ok() {
-            return Err(OutboundError::Http("the call is made by a call of the same kind".to_owned()));
+            return Err(OutboundError::Http("nested loopback calls are not allowed".to_owned()));
         }
         let answer = OWN_REQUEST.scope((), self.answer(request, limits.response_bytes));
         tokio::time::timeout(limits.timeout, answer).await.map_err(|_| OutboundError::Timeout)?

@@ -217,7 +217,7 @@ pub async fn get(call: &Call, of: &Gvr, namespace: Option<&str>, name: &str) -> 
 
 pub fn taken_apart(object: &Arc<Object>) -> Result<Document, Status> {
     object.to_document().map_err(|cause| {
-        tracing::error!(error = %cause, "a stored object cannot be taken apart");
+        tracing::error!(error = %cause, "failed to parse stored object");
         Status::internal("a stored object cannot be read")
     })
 }
@@ -325,7 +325,7 @@ impl Kubelet {
             }
             let stream = dial(plane, node, address).await?;
             let name = ServerName::try_from(node.to_owned())
-                .map_err(|_| format!("node name {node:?} is no DNS name, so no certificate can carry it"))?;
+                .map_err(|_| format!("node name {node:?} is not a valid DNS name for a certificate"))?;
             let config = client_config(plane)?;
             let tls = tokio_rustls::TlsConnector::from(config)
                 .connect(name, stream)

@@ -211,17 +211,25 @@ impl Metrics {
     ) -> String {
         // Made per scrape from handles: a registry kept per idle cluster would cost more than it saves.
         let mut registry = Registry::default();
-        registry.register("kubernetes_build_info", "What this server is", build_info());
+        registry.register("kubernetes_build_info", "Version of this API server", build_info());
         let own = registry.sub_registry_with_prefix("apiserver");
         own.register("request", "Requests by verb, resource and response code", self.requests.clone());
         own.register("request_duration_seconds", "Response latency", self.durations.clone());
         let without = "Response latency without the time that requests waited for a seat";
         own.register("request_sli_duration_seconds", without, self.own_durations.clone());
-        own.register("response_sizes", "Bytes of answers to reads", self.sizes.clone());
-        own.register("request_terminations", "Requests given up in self-defence", self.terminated.clone());
+        own.register("response_sizes", "Response sizes of read requests in bytes", self.sizes.clone());
+        own.register(
+            "request_terminations",
+            "Requests that the server terminated in self-defense",
+            self.terminated.clone(),
+        );
         own.register("current_inflight_requests", "Requests being worked on by kind", self.inflight.clone());
         own.register("current_inqueue_requests", "Requests waiting for a seat by kind", self.waiting.clone());
-        own.register("longrunning_requests", "Watches and others that last", self.long_running.clone());
+        own.register(
+            "longrunning_requests",
+            "Active watches and other long-running requests",
+            self.long_running.clone(),
+        );
         own.register("watch_events", "Events sent in watches", self.watch_events.clone());
         own.register("watch_events_sizes", "Bytes of events sent in watches", self.watch_sizes.clone());
         own.register("request_panics", "Requests that ended in a panic", self.panics.clone());
@@ -279,7 +287,7 @@ fn expose_stored(own: &mut Registry, objects: &tenant_registry::Registry) {
         bytes.get_or_create(&labels).set(about);
     }
     own.register("resource_objects", "Stored objects by resource", counts);
-    own.register("resource_size_estimate_bytes", "About how large stored objects are by resource", bytes);
+    own.register("resource_size_estimate_bytes", "Estimated size of stored objects by resource", bytes);
     own.register("storage_objects", "Stored objects; deprecated, see apiserver_resource_objects", old);
     let size: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
     let used = i64::try_from(space.usage().bytes).unwrap_or(i64::MAX);
@@ -292,7 +300,7 @@ fn expose_stored(own: &mut Registry, objects: &tenant_registry::Registry) {
         quotas.get_or_create(&[("unit", unit)]).set(i64::try_from(limit).unwrap_or(i64::MAX));
         alarms.get_or_create(&[("unit", unit)]).set(i64::from(on));
     }
-    own.register("storage_quota", "What the cluster's key space may hold", quotas);
+    own.register("storage_quota", "Storage quota of the cluster's key space", quotas);
     own.register("storage_quota_alarm", "1 while nine tenths of the quota or more are used", alarms);
 }
 

@@ -164,7 +164,7 @@ pub async fn converted(call: &Call, of: &Elsewhere) -> Option<Result<Response, S
     }
     let said = aggregate::openapi_v2_alone(&call.plane, of).await?;
     let Some(found) = said.v3() else {
-        return Some(Err(Status::internal(format!("what {} says of itself is too large", of.name))));
+        return Some(Err(Status::internal(format!("the OpenAPI document of {} is too large", of.name))));
     };
     Some(Ok(if takes_json(call) { v3(call, path, found) } else { without_words(StatusCode::NOT_ACCEPTABLE) }))
 }

@@ -55,11 +55,11 @@ pub struct Config {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("making the cluster's serving certificate failed")]
+    #[error("failed to issue the cluster's serving certificate")]
     Identity(#[source] base_net::pki::PkiError),
-    #[error("the cluster's keys are not usable")]
+    #[error("failed to load the cluster's keys")]
     Keys(#[source] tenant_auth::PkiEntryError),
-    #[error("the cluster's TLS configuration is not usable")]
+    #[error("failed to build the cluster's TLS configuration")]
     Tls(#[source] TlsError),
 }
 

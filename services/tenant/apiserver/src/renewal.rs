@@ -37,7 +37,7 @@ async fn round(plane: &ControlPlane, api: &SharedApi) -> bool {
     let changed = match bootstrap::changed(plane.registry().group().space(), policy::default_objects()) {
         Ok(changed) => changed,
         Err(cause) => {
-            tracing::error!(error = %cause, "default roles can not be compared");
+            tracing::error!(error = %cause, "failed to compare the default roles");
             return true;
         }
     };
@@ -46,7 +46,7 @@ async fn round(plane: &ControlPlane, api: &SharedApi) -> bool {
     for (of, wanted) in changed.into_iter().filter(|(_, wanted)| policy::is_renewed(wanted)) {
         if let Err(status) = renew(api, of, wanted).await {
             let name = wanted.name();
-            tracing::warn!(tenant = %plane.tenant(), resource = %of, name, error = %status, "a default role is not up to date");
+            tracing::warn!(tenant = %plane.tenant(), resource = %of, name, error = %status, "failed to reconcile a default role or binding");
             done = false;
         }
     }

@@ -93,7 +93,7 @@ pub fn join(
         let (client, backend) = match tokio::try_join!(client, backend) {
             Ok(both) => both,
             Err(cause) => {
-                span.in_scope(|| tracing::debug!(error = %cause, "an upgrade did not happen"));
+                span.in_scope(|| tracing::debug!(error = %cause, "failed to upgrade the connection"));
                 return;
             }
         };
@@ -104,7 +104,7 @@ pub fn join(
             base_net::relay(client, backend).await
         };
         if let Err(cause) = relayed {
-            span.in_scope(|| tracing::debug!(error = %cause, "a tunnelled connection ended"));
+            span.in_scope(|| tracing::debug!(error = %cause, "failed to relay an upgraded connection"));
         }
     });
     plane.tasks.spawn(relay);
@@ -125,7 +125,7 @@ pub fn build(
         .method(method)
         .uri(target)
         .body(body)
-        .map_err(|_| Status::bad_request(format!("{target:?} is no path that can be requested")))?;
+        .map_err(|_| Status::bad_request(format!("invalid request path {target:?}")))?;
     *request.headers_mut() = headers;
     Ok(request)
 }

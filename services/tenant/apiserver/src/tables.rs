@@ -77,8 +77,8 @@ pub fn render(
 fn columns_of(custom: &CustomResource) -> &CustomColumns {
     custom.memo().get_or_init(|| {
         CustomColumns::parse(custom.printer_columns()).unwrap_or_else(|why| {
-            tracing::info!(resource = %custom.info().gvr, why, "printer columns are not usable");
-            CustomColumns::parse(&[]).expect("the age is a column")
+            tracing::info!(resource = %custom.info().gvr, why, "failed to parse the printer columns");
+            CustomColumns::parse(&[]).expect("the default Age column is valid")
         })
     })
 }

@@ -28,7 +28,7 @@ pub fn record(plane: &Arc<ControlPlane>) {
             if let Err(status) =
                 api.patch(&Gvr::core("secrets"), None, Some(&namespace), &secret, patch).await
             {
-                tracing::debug!(%status, "use of a legacy token not recorded");
+                tracing::debug!(%status, "failed to record the use of a legacy token");
             }
             drop(permit);
         }));

@@ -66,7 +66,7 @@ async fn available_is(cluster: &Cluster, wanted: &str) {
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("it says {said:?} and not {wanted:?}");
+    panic!("expected condition {wanted:?}, got {said:?}");
 }
 
 #[tokio::test]

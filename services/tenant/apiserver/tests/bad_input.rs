@@ -298,7 +298,7 @@ async fn refusals_are_upstreams() {
     for row in
         include_str!("recorded/refusals.txt").trim_end().split("\n\n").filter(|row| !row.starts_with('#'))
     {
-        let (request, wanted) = row.trim_end().split_once("\n= ").expect("a request and its answer");
+        let (request, wanted) = row.trim_end().split_once("\n= ").expect("a request and its response");
         let mut lines = request.lines();
         let (method, path) = lines.next().and_then(|line| line.split_once(' ')).expect("a request");
         let (body, headers): (Vec<&str>, Vec<&str>) = lines.partition(|line| line.starts_with('|'));
@@ -415,5 +415,5 @@ async fn strangers_are_told_apart() {
             !matches!(stream.read(&mut buffer).await, Ok(read) if read > 0)
         }
     };
-    assert!(refused, "a stranger's certificate was accepted");
+    assert!(refused, "another cluster's client certificate was accepted");
 }

@@ -145,7 +145,8 @@ async fn rules_that_multiply_are_refused_before_they_do() {
         ),
     ] {
         let sent = cluster.send(Some(&user), "POST", path, &[("content-type", JSON)], body.to_string());
-        let answer = tokio::time::timeout(Duration::from_secs(20), sent).await.expect("an answer in time");
+        let answer =
+            tokio::time::timeout(Duration::from_secs(20), sent).await.expect("a response before the timeout");
         refused(&answer, code, wanted, "role");
     }
 }

@@ -68,7 +68,7 @@ async fn every_form_says_the_same() {
     assert_eq!(packed.header("content-encoding"), "gzip");
     let mut unpacked = Vec::new();
     flate2::read::GzDecoder::new(&*packed.body).read_to_end(&mut unpacked).unwrap();
-    assert!(unpacked == plain.body, "not what comes unpacked");
+    assert!(unpacked == plain.body, "the decompressed body differs from the plain body");
 
     let protobuf = list(&cluster, &[("accept", PROTOBUF)]).await;
     assert_eq!(decoded(&protobuf.body, "SecretList", "")["items"], json["items"]);
@@ -100,14 +100,14 @@ async fn unread_answers_take_bounded_room() {
         unread.push(cluster.open(Some(&admin), "GET", SECRETS, &[("accept", PROTOBUF)], "").await);
     }
     let beside = list(&cluster, &[("accept", PROTOBUF)]).await;
-    assert!(beside.body == alone.body, "made twice, it is not the same");
+    assert!(beside.body == alone.body, "the list differs when the budget is exhausted");
     assert_eq!(names_and_values(&list(&cluster, &[]).await.json()).len(), 110);
     let refused =
         cluster.send(Some(&cluster.admin()), "GET", SECRETS, &[("accept", "application/yaml")], "").await;
     assert_eq!((refused.code, refused.header("retry-after")), (429, "1"), "{}", refused.text());
 
     let last = unread.pop().unwrap().into_body().collect().await.unwrap().to_bytes();
-    assert!(last == alone.body, "what waited is not the same");
+    assert!(last == alone.body, "the response that was read late differs");
     drop(unread);
     for _ in 0..100 {
         let admin = cluster.admin();
@@ -117,7 +117,7 @@ async fn unread_answers_take_bounded_room() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    panic!("the room does not come back");
+    panic!("the budget was not released");
 }
 
 /// Objects are looked up while the answer is read, and are those of its revision all the same.

@@ -94,7 +94,10 @@ async fn kubelet(
         ));
     }
     if target.starts_with("/exec/") {
-        assert!(request.headers().get("authorization").is_none(), "the client's credentials stay here");
+        assert!(
+            request.headers().get("authorization").is_none(),
+            "the client's credentials must not reach the kubelet"
+        );
         let upgrade = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
             let mut stream = TokioIo::new(upgrade.await.unwrap());

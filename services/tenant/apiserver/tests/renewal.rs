@@ -33,7 +33,7 @@ async fn an_older_clusters_roles_become_todays() {
     let term: Term = cluster.plane.registry().leading().unwrap();
     let fresh = versions(&cluster).await;
     tenant_apiserver::renew_roles(cluster.plane.clone(), term).await;
-    assert_eq!(versions(&cluster).await, fresh, "a new cluster is left alone");
+    assert_eq!(versions(&cluster).await, fresh, "a new cluster must not be modified");
 
     // What the first version granted every node.
     let rule = |group: &str, resources: Value| json!({"apiGroups": [group], "resources": resources, "verbs": ["get", "list", "watch"]});
@@ -73,7 +73,7 @@ async fn an_older_clusters_roles_become_todays() {
     // Nobody writes for a term that is over.
     let old = tenant_apiserver::renew_roles(cluster.plane.clone(), Term(term.0 + 1));
     let waited = tokio::time::timeout(std::time::Duration::from_millis(300), old).await;
-    assert!(waited.is_err(), "it tries again for as long as it is let");
+    assert!(waited.is_err(), "reconciliation must retry until it is canceled");
     assert_eq!(read(&cluster, "clusterroles/roadstead:node-agent").await["rules"], wide);
 
     // As the leader's loops do it: on a task of its own.
@@ -81,12 +81,15 @@ async fn an_older_clusters_roles_become_todays() {
     let agent = read(&cluster, "clusterroles/roadstead:node-agent").await;
     let impersonates = json!([{"apiGroups": [""], "resources": ["users"],
         "resourceNames": ["system:kube-proxy"], "verbs": ["impersonate"]}]);
-    assert_eq!(agent["rules"], impersonates, "what it no longer needs is taken away");
+    assert_eq!(agent["rules"], impersonates, "obsolete permissions must be removed");
     let proxier = read(&cluster, "clusterroles/system:node-proxier").await;
     let rules = proxier["rules"].as_array().unwrap();
-    assert!(rules.contains(&mine) && rules.len() > 1, "the owner's stays beside what is needed: {proxier}");
+    assert!(
+        rules.contains(&mine) && rules.len() > 1,
+        "the owner's rule must be kept along with the defaults: {proxier}"
+    );
     let dns = read(&cluster, "clusterroles/system:kube-dns").await;
-    assert_eq!(dns["rules"], json!([mine]), "its owner looks after it");
+    assert_eq!(dns["rules"], json!([mine]), "a role with autoupdate=false must not be modified");
     for (path, wanted) in [
         ("clusterrolebindings/system:discovery", "system:discovery"),
         ("clusterrolebindings/roadstead:node-agent", "roadstead:node-agent"),
@@ -100,7 +103,7 @@ async fn an_older_clusters_roles_become_todays() {
 
     let renewed = versions(&cluster).await;
     tenant_apiserver::renew_roles(cluster.plane.clone(), term).await;
-    assert_eq!(versions(&cluster).await, renewed, "once is enough");
+    assert_eq!(versions(&cluster).await, renewed, "reconciliation must be idempotent");
 }
 
 #[tokio::test]
@@ -130,9 +133,13 @@ async fn an_older_clusters_api_services_become_todays() {
     };
     tokio::time::timeout(std::time::Duration::from_secs(20), mended)
         .await
-        .expect("what is served no more goes");
+        .expect("the APIService of a version that is no longer served is deleted");
     assert_eq!(read("v1.apps").await.json()["spec"]["versionPriority"], 15);
-    assert_eq!(read("v1.policy").await.json()["spec"]["versionPriority"], 7, "its owner looks after it");
+    assert_eq!(
+        read("v1.policy").await.json()["spec"]["versionPriority"],
+        7,
+        "an APIService without the automanaged label must not be modified"
+    );
     let batch = read("v1.batch").await.json();
     assert_eq!(batch["spec"]["groupPriorityMinimum"], 17_400);
     assert_eq!(batch["status"]["conditions"][0]["reason"], "Local");

@@ -178,7 +178,7 @@ impl Authenticator {
             match person_token::authenticate(&self.keys, token, now) {
                 Err(TokenError::Foreign) => {}
                 Ok((user, issued)) if self.revocations.refuses(&user.name, issued) => {
-                    return Err(TokenError::Invalid(format!("what {} was issued is revoked", user.name)));
+                    return Err(TokenError::Invalid(format!("the token of {} is revoked", user.name)));
                 }
                 decided => return decided.map(|(user, _)| (user, own.to_vec())),
             }
@@ -203,7 +203,7 @@ impl Authenticator {
         let unauthorized = |why: &str| Refusal::Unauthorized(why.to_owned());
         if let Some(leaf) = credentials.peer_certificates.first() {
             let (_, certificate) = X509Certificate::from_der(leaf)
-                .map_err(|_| unauthorized("client certificate can not be read"))?;
+                .map_err(|_| unauthorized("failed to parse client certificate"))?;
             if certificate.issuer().as_raw() == self.front_proxy_subject {
                 if let Some(user) = front_proxied(credentials.headers) {
                     return Ok(authenticated(user));

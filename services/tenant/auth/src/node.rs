@@ -610,7 +610,10 @@ mod tests {
             assert_eq!(decision.is_allowed(), wanted, "{what}: {decision:?}");
         }
         let person = UserInfo { name: "system:node:n1".to_owned(), ..UserInfo::default() };
-        assert!(!authorizer.decide(&person, &access("get nodes n1")).is_allowed(), "the group makes a node");
+        assert!(
+            !authorizer.decide(&person, &access("get nodes n1")).is_allowed(),
+            "a node must be in the system:nodes group"
+        );
     }
 
     #[test]

@@ -45,10 +45,14 @@ pub fn issue_person_token(
 ) -> Result<(String, Timestamp), TokenError> {
     let reserved = |name: &str| name.is_empty() || name.starts_with("system:") && name != UserInfo::MASTERS;
     if reserved(user) || user == UserInfo::MASTERS {
-        return Err(TokenError::Invalid(format!("{user:?} is not a person")));
+        return Err(TokenError::Invalid(format!(
+            "{user:?} is not a valid user name: it is empty or reserved"
+        )));
     }
     if let Some(group) = groups.iter().find(|group| reserved(group)) {
-        return Err(TokenError::Invalid(format!("{group:?} is not a group for people")));
+        return Err(TokenError::Invalid(format!(
+            "{group:?} is not a valid group name: it is empty or reserved"
+        )));
     }
     let ends = now.as_second().saturating_add(seconds.clamp(1, LONGEST_PERSON_TOKEN_SECONDS));
     let claims = PersonClaims {

@@ -19,15 +19,15 @@ use crate::token::TokenIssuer;
 pub enum PkiEntryError {
     #[error("the cluster has no {0}")]
     Missing(&'static str),
-    #[error("the cluster's {0} is not text")]
+    #[error("the cluster's {0} is not valid UTF-8")]
     NotText(&'static str),
-    #[error("the cluster's {what} can not be used")]
+    #[error("the cluster's {what} is invalid")]
     Pki {
         what: &'static str,
         #[source]
         cause: PkiError,
     },
-    #[error("the cluster's service-account key can not be used")]
+    #[error("the cluster's service account key is invalid")]
     Token(#[source] crate::token::TokenError),
 }
 

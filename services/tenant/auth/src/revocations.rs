@@ -76,6 +76,6 @@ mod tests {
             assert_eq!(revocations.refuses(user, issued), refused, "{user} {issued}");
         }
         revocations.replace([]);
-        assert!(!revocations.refuses("ann@example.com", 1), "they are given whole");
+        assert!(!revocations.refuses("ann@example.com", 1), "the list is replaced as a whole");
     }
 }

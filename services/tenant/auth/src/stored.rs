@@ -52,7 +52,7 @@ pub(crate) fn body<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
         Ok(parsed) => Some(parsed),
         Err(cause) => {
             // What is stored was validated, so this is corruption or an older version's mistake.
-            tracing::warn!(key = %entry.key, %cause, "stored object can not be read");
+            tracing::warn!(key = %entry.key, %cause, "failed to parse stored object");
             None
         }
     }

@@ -33,9 +33,9 @@ pub(crate) const LEEWAY_SECONDS: i64 = 60;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("the signing key can not be used")]
+    #[error("the signing key is invalid")]
     Key,
-    #[error("signing failed")]
+    #[error("failed to sign token")]
     Sign,
     /// Not a token of this issuer at all: others may try.
     #[error("not a service account token of this cluster")]

@@ -101,7 +101,7 @@ mod tests {
             ("a person of another cluster", person(&theirs, "ann@example.com"), false),
             ("an account", account(&ours, ISSUER, 600), true),
             ("expired", account(&ours, ISSUER, -600), false),
-            ("for somebody else", account(&ours, "vault", 600), false),
+            ("another audience", account(&ours, "vault", 600), false),
             ("an account of another cluster", account(&theirs, ISSUER, 600), false),
             ("a guessed bootstrap token", "abcdef.0123456789abcdef".to_owned(), false),
             ("nothing", String::new(), false),

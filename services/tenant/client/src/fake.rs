@@ -95,7 +95,7 @@ impl FakeApi {
 
     /// Creates or replaces an object, status and all, as a test's own hands.
     pub fn put(&self, of: &Gvr, value: Value) -> Arc<Object> {
-        let mut document = Document::from_value(value).expect("a test writes objects");
+        let mut document = Document::from_value(value).expect("the value must be a JSON object");
         let key = key(of, document.namespace(), document.name());
         let mut state = self.state.lock();
         let old = state.objects.get(&key).cloned();
@@ -636,5 +636,5 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
-    panic!("waited in vain: {what}");
+    panic!("timed out waiting until: {what}");
 }

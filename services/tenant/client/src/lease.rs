@@ -18,7 +18,7 @@ const LEASES: Gvr = Gvr::new("coordination.k8s.io", "v1", "leases");
 /// By get and update, not by patch: that is what the roles of these components allow.
 pub async fn renew(api: SharedApi, name: &'static str, holder: String, now: Timestamp, taking_over: bool) {
     if let Err(status) = write(&api, name, &holder, now, taking_over).await {
-        tracing::debug!(lease = name, %status, "leader lease not renewed");
+        tracing::debug!(lease = name, %status, "failed to renew leader lease");
     }
 }
 

@@ -97,7 +97,7 @@ impl Recorder {
             self.writing.push(write.recorded.id);
             let write = async move {
                 if let Err(status) = write.send().await {
-                    tracing::debug!(reason = write.reason, %status, "event not written");
+                    tracing::debug!(reason = write.reason, %status, "failed to write event");
                 }
                 write.recorded.id
             };

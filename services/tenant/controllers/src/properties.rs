@@ -99,7 +99,7 @@ fn a_job_counts_every_pod_once() {
         let spec = json!({"completions": 5, "parallelism": 2, "backoffLimit": 999, "completionMode": mode});
         let (mut scene, mut ended) = (Scene::with_workload(Jobs::default(), JOBS, spec), [0, 0]);
         for at in 0.. {
-            assert!(at < 20 * STEPS, "it does not end");
+            assert!(at < 20 * STEPS, "the Job did not complete");
             step(&mut scene, JOBS, random);
             assert!(scene.active_pods().len() <= 2);
             if random.random_bool(0.2)

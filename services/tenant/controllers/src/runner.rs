@@ -41,7 +41,7 @@ pub enum SignError {
     #[error("the certificate request cannot be signed: {0}")]
     BadRequest(String),
     /// Try again.
-    #[error("signing is not possible now: {0}")]
+    #[error("the signer is temporarily unavailable: {0}")]
     Unavailable(String),
 }
 
@@ -419,7 +419,7 @@ impl Hands {
         };
         let signed = match request {
             Some(request) => signer.sign(&request, &profile),
-            None => Err(SignError::BadRequest("spec.request is not a PEM block in base64".to_owned())),
+            None => Err(SignError::BadRequest("spec.request is not a base64-encoded PEM block".to_owned())),
         };
         match signed {
             Ok(chain) => {
@@ -430,7 +430,7 @@ impl Hands {
             }
             Err(SignError::BadRequest(message)) => self.done.news.push(News::SignFailed { message }),
             Err(err @ SignError::Unavailable(_)) => {
-                tracing::warn!(request = object.name(), error = %err, "certificate not signed");
+                tracing::warn!(request = object.name(), error = %err, "failed to sign certificate");
                 return Err(Status::unavailable("the signer is not available"));
             }
         }
@@ -443,7 +443,7 @@ fn bounded(answer: Result<Arc<[u8]>, Status>, room: &mut usize) -> Result<Arc<[u
     let json = answer.map_err(|Status { code, reason, message, .. }| {
         Status::failure(code, reason.unwrap_or(Reason::Unknown), format!("{message:.REFUSAL_CHARS$}"))
     })?;
-    *room = room.checked_sub(json.len()).ok_or_else(|| Status::too_large("the answers are too large"))?;
+    *room = room.checked_sub(json.len()).ok_or_else(|| Status::too_large("the responses are too large"))?;
     Ok(json)
 }
 

@@ -147,7 +147,7 @@ impl<C: Controller> Scene<C> {
             let Some(key) = self.woken.first().cloned() else { return };
             self.run(key);
         }
-        panic!("the controller spins on {:?}", self.woken);
+        panic!("the controller does not converge; still enqueued: {:?}", self.woken);
     }
 
     /// The rows of a plan that is one update, of `written`: it ends in a conflict, is refused, succeeds, and is not

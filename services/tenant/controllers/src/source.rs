@@ -171,6 +171,6 @@ fn pause(of: &Gvr, verb: &str, status: &Status, failures: u32) -> Duration {
         404 | 405 => NOT_SERVED,
         _ => RETRY.after(failures),
     };
-    tracing::debug!(resource = %of, verb, %status, wait_ms = wait.as_millis() as u64, "will ask again");
+    tracing::debug!(resource = %of, verb, %status, wait_ms = wait.as_millis() as u64, "failed to list or watch; will retry");
     wait
 }

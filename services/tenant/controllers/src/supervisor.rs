@@ -384,7 +384,7 @@ impl Supervisor {
         let held: usize = self.elsewhere.iter().map(|id| self.world.count(*id)).sum();
         if held > ELSEWHERE_OBJECTS {
             let gvr = self.catalog.get(latest).gvr.clone();
-            tracing::warn!(resource = %gvr, "too many objects of an aggregated server: they are not collected");
+            tracing::warn!(resource = %gvr, "aggregated API server has too many objects; disabling garbage collection for this resource");
             self.forget(&gvr.resource, &gvr.group, Origin::Elsewhere);
         }
     }
@@ -611,9 +611,9 @@ impl Supervisor {
                 let key = format!("{}/{}", done.key.namespace, done.key.name);
                 let wait_ms = wait.as_millis() as u64;
                 if status.is_conflict() {
-                    tracing::debug!(controller = name, key, wait_ms, %status, "will look again");
+                    tracing::debug!(controller = name, key, wait_ms, %status, "reconcile conflicted; will retry");
                 } else {
-                    tracing::info!(controller = name, key, wait_ms, %status, "round failed, will look again");
+                    tracing::info!(controller = name, key, wait_ms, %status, "failed to reconcile; will retry");
                 }
             }
         }

@@ -359,10 +359,10 @@ mod tests {
         assert!(world.listed(PODS, 10, &[]).is_empty());
         assert!(world.wrote(PODS, &pod("a", 1, 12, "", 9)).is_some());
         assert_eq!(names(&world), ["a@12"]);
-        assert!(world.saw(PODS, &pod("a", 1, 12, "", 9)).is_none(), "shown already");
+        assert!(world.saw(PODS, &pod("a", 1, 12, "", 9)).is_none(), "this version is already cached");
         assert!(world.saw(PODS, &pod("a", 1, 14, "n1", 9)).is_some());
         assert!(world.lost(PODS, &pod("a", 1, 15, "n1", 9)).is_some());
-        assert!(world.wrote(PODS, &pod("a", 1, 13, "", 9)).is_none(), "an answer that took longer");
+        assert!(world.wrote(PODS, &pod("a", 1, 13, "", 9)).is_none(), "a late write response is ignored");
         assert_eq!(names(&world), Vec::<String>::new());
         assert_eq!(world.pods_on("n1").count(), 0);
     }

@@ -11,14 +11,14 @@ use tenant_client::{Api, DeleteOptions};
 async fn every_namespace_gets_an_account_and_the_root_certificate() {
     let cluster = cluster();
     cluster.namespace("d");
-    until("both are there", || {
+    until("both objects exist", || {
         !cluster.read(&ACCOUNTS, "default").is_null()
             && !cluster.read(&CONFIG_MAPS, "kube-root-ca.crt").is_null()
     })
     .await;
     cluster.api.remove(&ACCOUNTS, "d", "default");
     cluster.patch(&CONFIG_MAPS, "kube-root-ca.crt", json!({"data": {"ca.crt": "mine"}})).await;
-    until("both are mended", || {
+    until("both objects are restored", || {
         let data = cluster.read(&CONFIG_MAPS, "kube-root-ca.crt")["data"]["ca.crt"].clone();
         !cluster.read(&ACCOUNTS, "default").is_null() && data == "-----BEGIN CERTIFICATE-----\n"
     })
@@ -40,7 +40,7 @@ async fn a_namespace_goes_when_it_is_empty_pods_first() {
         json!({"apiVersion": "v1", "kind": "Secret",
         "metadata": {"name": "s", "namespace": "d"}}),
     );
-    until("furnished", || !cluster.read(&ACCOUNTS, "default").is_null()).await;
+    until("the default ServiceAccount exists", || !cluster.read(&ACCOUNTS, "default").is_null()).await;
     cluster.api.delete(&NAMESPACES, None, "d", DeleteOptions::default()).await.unwrap();
     let condition = |kind: &str| {
         let conditions =
@@ -48,17 +48,19 @@ async fn a_namespace_goes_when_it_is_empty_pods_first() {
         let conditions = conditions.as_array().cloned().unwrap_or_default();
         conditions.into_iter().find(|one| one["type"] == kind).unwrap_or_default()
     };
-    until("it says what it waits for", || condition("NamespaceFinalizersRemaining")["status"] == "True")
-        .await;
+    until("the remaining finalizers are reported", || {
+        condition("NamespaceFinalizersRemaining")["status"] == "True"
+    })
+    .await;
     assert_eq!(
         condition("NamespaceContentRemaining")["message"],
         "Some resources are remaining: pods. has 1 resource instances"
     );
-    assert!(!cluster.read(&SECRETS, "s").is_null(), "nothing else goes before the pods");
+    assert!(!cluster.read(&SECRETS, "s").is_null(), "nothing else is deleted before the pods");
     cluster.patch(&PODS, "p", json!({"metadata": {"finalizers": finalizer(false)}})).await;
-    until("it is gone", || cluster.api.read(&NAMESPACES, "", "d").is_none()).await;
+    until("the namespace is deleted", || cluster.api.read(&NAMESPACES, "", "d").is_none()).await;
     assert!(cluster.read(&SECRETS, "s").is_null());
-    assert!(cluster.read(&ACCOUNTS, "default").is_null(), "and its account was not made anew");
+    assert!(cluster.read(&ACCOUNTS, "default").is_null(), "the ServiceAccount is not recreated");
 }
 
 fn service(headless: bool, publish: bool) -> Value {
@@ -84,9 +86,9 @@ async fn the_service_of_the_api_comes_back() {
     cluster.api.put(&NAMESPACES, namespace);
     for of in [&SERVICES, &ENDPOINTS, &SLICES] {
         let there = || cluster.api.all(of).iter().any(|one| one["metadata"]["name"] == "kubernetes");
-        until("there without being asked for", there).await;
+        until("the object is created", there).await;
         cluster.api.delete(of, Some("default"), "kubernetes", DeleteOptions::default()).await.unwrap();
-        until("there again", there).await;
+        until("the object is recreated", there).await;
     }
     let service = cluster.api.all(&SERVICES)[0].clone();
     assert_eq!(service["spec"]["clusterIP"], "10.96.0.1");
@@ -147,7 +149,8 @@ async fn endpoints_follow_their_pods() {
     cluster.api.remove(&PODS, "d", "a");
     until("gone", || endpoints() == ["10.244.0.2 110 b"]).await;
     cluster.api.remove(&SERVICES, "d", "web");
-    until("all gone", || cluster.count(&SLICES) == 0 && cluster.count(&ENDPOINTS) == 0).await;
+    until("all endpoints are deleted", || cluster.count(&SLICES) == 0 && cluster.count(&ENDPOINTS) == 0)
+        .await;
 }
 
 #[tokio::test(start_paused = true)]

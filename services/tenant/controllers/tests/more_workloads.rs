@@ -70,7 +70,7 @@ async fn a_failing_job_gives_up_after_its_backoff() {
         pod["status"]["phase"] = json!("Failed");
         cluster.api.put(&PODS, pod);
     }
-    until("given up", || has(&cluster, &JOBS, "bad", "Failed")).await;
+    until("the Job has failed", || has(&cluster, &JOBS, "bad", "Failed")).await;
     assert!(started.elapsed() >= Duration::from_secs(30), "10 s, then 20 s");
     assert_eq!(cluster.read(&JOBS, "bad")["status"]["failed"], 3);
     assert_eq!(cluster.events("BackoffLimitExceeded").len(), 1);
@@ -94,7 +94,7 @@ async fn a_job_is_suspended_resumed_and_cut_off() {
     until("running", || cluster.read(&JOBS, "slow")["status"]["ready"] == 2).await;
     tokio::time::sleep(Duration::from_secs(25)).await;
     assert!(!has(&cluster, &JOBS, "slow", "Failed"));
-    until("too late", || has(&cluster, &JOBS, "slow", "FailureTarget")).await;
+    until("the deadline is exceeded", || has(&cluster, &JOBS, "slow", "FailureTarget")).await;
     until("its pods are gone", || cluster.count(&PODS) == 0).await;
     until("failed", || has(&cluster, &JOBS, "slow", "Failed")).await;
 }
@@ -132,7 +132,7 @@ async fn a_daemon_set_has_one_pod_on_each_fitting_node() {
         cluster.api.all(&PODS).iter().map(|pod| pod["spec"]["containers"][0]["image"].clone()).collect()
     };
     until("updated", || images() == ["two", "two", "two"] && status()["numberAvailable"] == 3).await;
-    until("and told", || status()["updatedNumberScheduled"] == 3).await;
+    until("the status reports the update", || status()["updatedNumberScheduled"] == 3).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,5 +180,6 @@ async fn a_stateful_set_grows_updates_and_shrinks_in_order() {
     until("one left", || cluster.names(&PODS) == ["db-0"] && status()["replicas"] == 1).await;
     assert_eq!(order("delete"), ["db-2", "db-1", "db-0", "db-2", "db-1"]);
     cluster.api.delete(&PODS, Some("d"), "db-0", DeleteOptions::default()).await.unwrap();
-    until("it comes back", || status()["readyReplicas"] == 1 && cluster.names(&PODS) == ["db-0"]).await;
+    until("the pod is recreated", || status()["readyReplicas"] == 1 && cluster.names(&PODS) == ["db-0"])
+        .await;
 }

@@ -70,7 +70,7 @@ async fn a_silent_node_is_reported_and_its_pods_move_after_their_time() {
     pod(&cluster, "never", "n3", json!(null));
     pod(&cluster, "elsewhere", "n1", json!(0));
     pass(&cluster, 30, &["n1", "n2"]).await;
-    assert_eq!(ready_of(&cluster, "n3"), "True", "within its grace");
+    assert_eq!(ready_of(&cluster, "n3"), "True", "within the grace period");
     pass(&cluster, 20, &["n1", "n2"]).await;
     assert_eq!(ready_of(&cluster, "n3"), "Unknown");
     assert_eq!(ready_of(&cluster, "n1"), "True");
@@ -80,7 +80,7 @@ async fn a_silent_node_is_reported_and_its_pods_move_after_their_time() {
     assert_eq!(
         cluster.read(&PODS, "soon")["status"]["conditions"][0]["status"],
         "False",
-        "it leaves the endpoints"
+        "the pod is marked not ready"
     );
     assert!(!is_deleting(&cluster, "soon"));
     pass(&cluster, 120, &["n1", "n2"]).await;
@@ -88,7 +88,7 @@ async fn a_silent_node_is_reported_and_its_pods_move_after_their_time() {
     assert!(!is_deleting(&cluster, "never"));
     assert!(!is_deleting(&cluster, "elsewhere"));
     ready(&cluster, "n3").await;
-    until("it is welcome again", || taints(&cluster, "n3").is_empty()).await;
+    until("the taints are removed", || taints(&cluster, "n3").is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,7 +98,7 @@ async fn nobody_is_driven_away_when_most_fall_silent() {
     names.iter().for_each(|name| node(&cluster, name));
     pod(&cluster, "p", "n3", json!(0));
     pass(&cluster, 600, &["n1", "n2"]).await;
-    assert_eq!(ready_of(&cluster, "n3"), "Unknown", "it is reported");
+    assert_eq!(ready_of(&cluster, "n3"), "Unknown", "the node is marked Unknown");
     assert_eq!(taints(&cluster, "n3"), ["node.kubernetes.io/unreachable:NoSchedule"]);
     assert!(!is_deleting(&cluster, "p"));
 }
@@ -118,7 +118,7 @@ async fn a_new_leader_gives_everyone_a_fresh_grace() {
         cluster.stop.clone(),
     ));
     pass(&cluster, 30, &["n1", "n2"]).await;
-    assert_eq!(ready_of(&cluster, "n3"), "True", "60 s silent, but 30 s to this leader");
+    assert_eq!(ready_of(&cluster, "n3"), "True", "60 s without a heartbeat, but only 30 s under this leader");
     pass(&cluster, 20, &["n1", "n2"]).await;
     assert_eq!(ready_of(&cluster, "n3"), "Unknown");
 }
@@ -137,7 +137,7 @@ async fn every_node_gets_addresses_of_its_own() {
         ranges.dedup();
         ranges
     };
-    until("all have different ones", || ranges().len() == 20).await;
+    until("all nodes have distinct CIDRs", || ranges().len() == 20).await;
     assert!(ranges().contains(&"10.244.19.0/24".to_owned()));
 }
 
@@ -220,10 +220,13 @@ async fn nodes_get_their_certificates_and_old_requests_go() {
     assert_eq!(read("boot")["conditions"][0]["reason"], "AutoApproved");
     assert!(read("eve").is_null() && read("late").is_null());
     cluster.api.grant("late", "nodeclient");
-    until("its binding came", || read("late")["certificate"].is_string()).await;
+    until("the certificate is issued after the grant", || read("late")["certificate"].is_string()).await;
     assert!(read("serve").is_null(), "there is no such node yet");
     node(&cluster, "n1");
-    until("the node has said who it is", || read("serve")["certificate"].is_string()).await;
+    until("the serving certificate is issued once the node exists", || {
+        read("serve")["certificate"].is_string()
+    })
+    .await;
     let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
     request(&cluster, "bad", "kubernetes.io/kube-apiserver-client", "admin", &[], "nonsense", "client auth");
     cluster.api.patch(&REQUESTS, Some("approval"), None, "bad", Patch::Merge(approved)).await.unwrap();
@@ -232,7 +235,11 @@ async fn nodes_get_their_certificates_and_old_requests_go() {
     })
     .await;
     tokio::time::sleep(Duration::from_secs(3700)).await;
-    assert_eq!(cluster.names(&REQUESTS), ["eve"], "answered ones are gone, the other still waits");
+    assert_eq!(
+        cluster.names(&REQUESTS),
+        ["eve"],
+        "finished requests are deleted and the pending one remains"
+    );
     tokio::time::sleep(Duration::from_secs(24 * 3600)).await;
     assert_eq!(cluster.count(&REQUESTS), 0);
 }

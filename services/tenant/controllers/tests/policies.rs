@@ -100,7 +100,7 @@ async fn a_role_is_the_sum_of_others() {
     role("b", json!({"to-sum": "true"}), json!({"rules": [rule("nodes"), rule("pods")]}));
     until("both, once each", || rules() == json!([rule("pods"), rule("nodes")])).await;
     cluster.api.remove(&roles, "", "a");
-    until("what is left", || rules() == json!([rule("nodes"), rule("pods")])).await;
+    until("only the rules of the remaining role", || rules() == json!([rule("nodes"), rule("pods")])).await;
 }
 
 fn cron(name: &str, policy: &str, image: &str) -> Value {
@@ -154,5 +154,5 @@ async fn a_finished_job_expires_when_it_asks_to() {
     tokio::time::sleep(Duration::from_secs(90)).await;
     assert_eq!(cluster.count(&JOBS), 2);
     tokio::time::sleep(Duration::from_secs(20)).await;
-    until("it is gone", || cluster.names(&JOBS) == ["stays"]).await;
+    until("the Job is deleted", || cluster.names(&JOBS) == ["stays"]).await;
 }

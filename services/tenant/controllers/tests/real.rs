@@ -225,7 +225,7 @@ macro_rules! until {
         let mut tries = 0;
         while !$holds {
             tries += 1;
-            assert!(tries < 400, "waited in vain: {}", $what);
+            assert!(tries < 400, "timed out waiting for: {}", $what);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -295,7 +295,7 @@ async fn a_cluster_comes_to_life() {
     );
 
     let web = cluster.read(&DEPLOYMENTS, "default", "web").await;
-    assert_eq!(web["metadata"]["generation"], 1, "nobody wanted anything else since");
+    assert_eq!(web["metadata"]["generation"], 1, "the spec has not changed");
 
     let patch = json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "two"}]}}}});
     cluster.api.patch(&DEPLOYMENTS, None, Some("default"), "web", Patch::Strategic(patch)).await.unwrap();
@@ -325,7 +325,7 @@ async fn a_cluster_comes_to_life() {
         "the DaemonSet is ready",
         cluster.read(&DAEMON_SETS, "default", "ds").await["status"]["numberReady"] == 1
     );
-    until!("the Job is told to be", {
+    until!("the Job has the Complete condition", {
         let conditions = cluster.read(&JOBS, "default", "sum").await["status"]["conditions"].clone();
         conditions.as_array().is_some_and(|all| all.iter().any(|one| one["type"] == "Complete"))
     });
@@ -335,8 +335,11 @@ async fn a_cluster_comes_to_life() {
     cluster.delete(&DAEMON_SETS, "default", "ds", Propagation::Foreground).await;
     cluster.delete(&JOBS, "default", "sum", Propagation::Background).await;
     until!("their pods are gone", cluster.all(&PODS, "default").await.is_empty());
-    until!("and their sets", cluster.all(&REPLICA_SETS, "default").await.is_empty());
-    until!("and those that waited", cluster.read(&STATEFUL_SETS, "default", "db").await.is_null());
+    until!("the ReplicaSets are deleted", cluster.all(&REPLICA_SETS, "default").await.is_empty());
+    until!(
+        "the foreground deletion has completed",
+        cluster.read(&STATEFUL_SETS, "default", "db").await.is_null()
+    );
     for lease in ["kube-scheduler", "kube-controller-manager"] {
         assert_eq!(cluster.read(&LEASES, "kube-system", lease).await["spec"]["holderIdentity"], "cell-1");
     }
@@ -460,11 +463,11 @@ async fn aggregated_objects_end_with_their_owners_and_namespaces() {
     let reference = json!([{"apiVersion": wardle::VERSION, "kind": "Flunder", "name": "gone", "uid": uid}]);
     cluster.create(&maps, "d", map("orphan", reference)).await;
     cluster.delete(&maps, "d", "owner", Propagation::Background).await;
-    until!("the flunder goes with its owner", wardle.flunders.names() == ["d/gone"]);
+    until!("the flunder is deleted with its owner", wardle.flunders.names() == ["d/gone"]);
     let flunders = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
     assert!(!cluster.read(&maps, "d", "orphan").await.is_null());
     cluster.delete(&flunders, "d", "gone", Propagation::Background).await;
-    until!("the map goes with its flunder", cluster.read(&maps, "d", "orphan").await.is_null());
+    until!("the ConfigMap is deleted with its flunder", cluster.read(&maps, "d", "orphan").await.is_null());
 
     // A namespace waits for what is left, and for who does not say.
     wardle.flunders.put("d", "held", json!({"finalizers": ["example.com/hold"]}));
@@ -490,14 +493,17 @@ async fn aggregated_objects_end_with_their_owners_and_namespaces() {
             "False ResourcesDiscovered: All resources successfully discovered",
         ),
     ] {
-        until!("it says so", condition(cluster.read(&NAMESPACES, "", "d").await, kind) == wanted);
+        until!(
+            "the condition is reported",
+            condition(cluster.read(&NAMESPACES, "", "d").await, kind) == wanted
+        );
     }
     assert_eq!(wardle.flunders.names(), ["d/held"]);
     let ready = |ready: bool| Patch::Merge(json!({"endpoints": wardle.endpoints(ready)["endpoints"]}));
     cluster.api.patch(&SLICES, None, Some("wardle"), "api-1", ready(false)).await.unwrap();
     let silent = "True DiscoveryFailed: Discovery failed for some groups, 1 failing: unable to retrieve the complete list of server APIs: wardle.example.com/v1alpha1: stale GroupVersion discovery: wardle.example.com/v1alpha1";
     until!(
-        "nobody knows what is left",
+        "the discovery failure is reported",
         condition(cluster.read(&NAMESPACES, "", "d").await, "NamespaceDeletionDiscoveryFailure") == silent
     );
     wardle.flunders.put("d", "held", json!({"deletionTimestamp": "2026-12-01T00:00:00Z"}));

@@ -58,7 +58,10 @@ async fn what_is_in_use_stays_until_it_is_not() {
         let Some((user_of, _)) = besides.filter(|_| !goes) else { continue };
         let name = if *user_of == PODS { "p" } else { "x" };
         cluster.api.remove(user_of, "d", name);
-        until("nobody uses it", || cluster.api.read(of, namespace.unwrap_or_default(), "x").is_none()).await;
+        until("the unused object is deleted", || {
+            cluster.api.read(of, namespace.unwrap_or_default(), "x").is_none()
+        })
+        .await;
     }
 }
 
@@ -138,7 +141,7 @@ async fn hand_made_endpoints_are_mirrored() {
     cluster.api.put(&ENDPOINTS, made("10.2.3.4", json!({})));
     until("updated", || seen() == ["IPv4 10.2.3.4:80 true", "IPv6 fd00::1:80 false"]).await;
     cluster.api.put(&ENDPOINTS, made("10.2.3.4", json!({"endpointslice.kubernetes.io/skip-mirror": "true"})));
-    until("not wanted", || seen().is_empty()).await;
+    until("mirroring is skipped", || seen().is_empty()).await;
     cluster.api.put(&ENDPOINTS, made("10.2.3.4", json!({})));
     until("again", || seen().len() == 2).await;
     cluster.api.remove(&ENDPOINTS, "d", "web");

@@ -93,7 +93,7 @@ async fn a_broken_update_stops_and_keeps_serving() {
     cluster.api.put(&DEPLOYMENTS, value);
     until("rolled out", || is_rolled_out(&cluster, "web", 4)).await;
     cluster.patch(&DEPLOYMENTS, "web", json!({"spec": {"template": template("web", "broken")}})).await;
-    until("it gave up", || {
+    until("the progress deadline is exceeded", || {
         let conditions = cluster.read(&DEPLOYMENTS, "web")["status"]["conditions"].clone();
         conditions
             .as_array()
@@ -164,15 +164,17 @@ async fn a_replica_set_adopts_lets_go_and_says_why_it_cannot() {
     cluster.api.put(&REPLICA_SETS, json!({"apiVersion": "apps/v1", "kind": "ReplicaSet",
         "metadata": {"name": "rs", "namespace": "d"},
         "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "rs"}}, "template": template("rs", "one")}}));
-    until("the failure is told", || !cluster.events("FailedCreate").is_empty()).await;
+    until("the failure is reported", || !cluster.events("FailedCreate").is_empty()).await;
     until("two pods, one adopted", || cluster.read(&REPLICA_SETS, "rs")["status"]["readyReplicas"] == 2)
         .await;
     assert_eq!(cluster.read(&PODS, "orphan")["metadata"]["ownerReferences"][0]["name"], "rs");
     assert_eq!(cluster.count(&PODS), 2);
-    until("the failure is forgotten", || cluster.read(&REPLICA_SETS, "rs")["status"]["conditions"].is_null())
-        .await;
+    until("the failure condition is removed", || {
+        cluster.read(&REPLICA_SETS, "rs")["status"]["conditions"].is_null()
+    })
+    .await;
     cluster.patch(&PODS, "orphan", json!({"metadata": {"labels": {"app": "other"}}})).await;
-    until("it is let go and replaced", || {
+    until("the pod is released and replaced", || {
         cluster.read(&PODS, "orphan")["metadata"]["ownerReferences"].is_null() && cluster.count(&PODS) == 3
     })
     .await;

@@ -16,7 +16,9 @@ pub struct Network {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no network: write 10.0.0.0/8, 192.0.2.1 or 192.0.2.1:8443")]
+#[error(
+    "{0:?} is not a valid network or address; use a form such as 10.0.0.0/8, 192.0.2.1 or 192.0.2.1:8443"
+)]
 pub struct NetworkError(pub String);
 
 impl Network {

@@ -100,7 +100,7 @@ impl ClusterOutbound {
         };
         let bare = name.trim_start_matches('[').trim_end_matches(']').to_owned();
         let server_name = ServerName::try_from(bare)
-            .map_err(|_| OutboundError::Tls(format!("tls: {name:?} can be in no certificate")))?;
+            .map_err(|_| OutboundError::Tls(format!("tls: {name:?} is not a valid server name")))?;
         Ok(Route { key: Key { authority: to.authority(), way, tls: Rules(config) }, server_name })
     }
 
@@ -149,7 +149,7 @@ impl ClusterOutbound {
         let route = self.route(to)?;
         let mut request = request.map(Full::new);
         let host = HeaderValue::from_str(&route.key.authority)
-            .map_err(|_| OutboundError::Http(format!("{:?} is no host", route.key.authority)))?;
+            .map_err(|_| OutboundError::Http(format!("{:?} is not a valid host", route.key.authority)))?;
         request.headers_mut().insert(HOST, host);
         let mut kept = self.pool.take(&route.key);
         loop {

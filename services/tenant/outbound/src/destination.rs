@@ -156,7 +156,7 @@ pub enum OutboundError {
     TooLarge(usize),
     #[error("context deadline exceeded")]
     Timeout,
-    #[error("too many calls of this cluster are waiting for an answer")]
+    #[error("too many outbound calls of this cluster are waiting for a response")]
     Busy,
 }
 

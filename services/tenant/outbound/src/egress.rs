@@ -266,7 +266,7 @@ mod tests {
         let egress = Egress::with_resolver(&config(&[&allowed], &[]), script.clone()).unwrap();
         let stream = egress.dial("rebinding.example.com", port).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
-        assert_eq!(*script.1.lock(), 1, "one question per connection");
+        assert_eq!(*script.1.lock(), 1, "one lookup per connection");
         let second = egress.dial("rebinding.example.com", port).await.unwrap_err().to_string();
         assert_eq!(second, "dial tcp: lookup rebinding.example.com: no such host");
     }

@@ -41,7 +41,7 @@ impl Drop for TlsServer {
 
 /// A certificate for `names` under a fresh authority, and that authority.
 pub fn certificate(names: &[&str]) -> (Issued, Ca) {
-    let ca = Ca::generate("test").expect("keys can be made");
+    let ca = Ca::generate("test").expect("failed to generate a CA");
     let profile = Profile {
         common_name: names[0].to_owned(),
         dns_names: names
@@ -54,7 +54,7 @@ pub fn certificate(names: &[&str]) -> (Issued, Ca) {
         lifetime: YEAR,
         ..Profile::default()
     };
-    (ca.issue(&profile).expect("an authority can issue"), ca)
+    (ca.issue(&profile).expect("failed to issue a certificate"), ca)
 }
 
 impl TlsServer {

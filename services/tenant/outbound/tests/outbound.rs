@@ -106,7 +106,7 @@ async fn a_url_is_called_within_its_limits() {
     ] {
         assert_eq!(said(&out, &to, limits).await, wanted);
     }
-    assert_eq!(other.connections(), 0, "nothing was sent to what is not allowed");
+    assert_eq!(other.connections(), 0, "a disallowed address was not dialed");
 }
 
 #[tokio::test]

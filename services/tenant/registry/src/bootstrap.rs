@@ -49,7 +49,7 @@ pub struct Options {
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    #[error("the table knows no resource {0}")]
+    #[error("unknown built-in resource {0}")]
     UnknownResource(Gvr),
 }
 

@@ -15,7 +15,7 @@ pub(crate) fn write_status(cause: &WriteError) -> Status {
         WriteError::Rejected(Rejected::Fenced { .. }) => Status::failure(
             409,
             Reason::Conflict,
-            "the component that wrote this no longer leads; nothing was changed",
+            "the component that sent this write is no longer the leader; nothing was changed",
         ),
         WriteError::Rejected(Rejected::OverQuota { used, quota }) => Status::failure(
             403,
@@ -37,7 +37,7 @@ pub(crate) fn write_status(cause: &WriteError) -> Status {
         WriteError::Unavailable { retry_after_ms, .. } => {
             let seconds = u32::try_from(retry_after_ms.div_ceil(1000)).unwrap_or(u32::MAX).max(1);
             Status::timeout(
-                "the cluster's store did not answer in time; the write may or may not have happened",
+                "the cluster's store did not respond in time; the write may or may not have happened",
             )
             .retry_after(seconds)
         }

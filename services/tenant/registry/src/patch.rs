@@ -159,7 +159,9 @@ impl Registry {
             Patch::Strategic(changes) => {
                 api_patch::strategic_merge(message, &before, changes).map_err(|cause| patch_status(&cause))
             }
-            Patch::Apply { .. } => Err(Status::internal("an apply is merged with its owners in view")),
+            Patch::Apply { .. } => Err(Status::internal(
+                "server-side apply requires field tracking and cannot be handled as a plain patch",
+            )),
         };
         let after = merged()?;
         // What a strategic patch has made is converted, what the others have made is decoded; mistakes are shown

@@ -300,7 +300,7 @@ pub fn object(entry: &Entry) -> Result<Arc<Object>, Status> {
     let parsed: &Parsed = entry.memo.get_or_init(Parsed::default);
     let rare = entry.shared && parsed.kept.get().is_none() && !parsed.asked.swap(true, Ordering::Relaxed);
     let report = |cause: &ObjectError| {
-        tracing::error!(key = %entry.key, error = %cause, "a stored object cannot be read");
+        tracing::error!(key = %entry.key, error = %cause, "failed to parse a stored object");
         Status::internal(format!("object at {} cannot be read", entry.key))
     };
     if rare {
@@ -332,7 +332,7 @@ pub(crate) fn served_memo(entry: &Entry) -> &Served {
 /// Taken apart, in the storage version, with `apiVersion` and `kind`.
 pub(crate) fn document(resource: &ResourceInfo, entry: &Entry) -> Result<Document, Status> {
     let mut document = object(entry)?.to_document().map_err(|cause| {
-        tracing::error!(key = %entry.key, error = %cause, "a stored object cannot be taken apart");
+        tracing::error!(key = %entry.key, error = %cause, "failed to decode a stored object");
         Status::internal(format!("object at {} cannot be read", entry.key))
     })?;
     document.set("apiVersion", resource.storage.api_version());

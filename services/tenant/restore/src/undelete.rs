@@ -11,15 +11,15 @@ use crate::{Plan, allocations, difference, namespace_of, object, rules};
 /// Why a deletion cannot be undone; nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum UndeleteError {
-    #[error("there is no resource {0:?}; a custom one is named PLURAL.GROUP")]
+    #[error("unknown resource {0:?}; name a custom resource as PLURAL.GROUP")]
     UnknownResource(String),
     #[error("{} exists, so there is no deletion to undo", named(.0))]
     Exists(Key),
-    #[error("{} is still being deleted; undo that once it is gone", named(.0))]
+    #[error("{} is still being deleted; retry once the deletion has finished", named(.0))]
     Terminating(Key),
-    #[error("the archive holds no deleted {}", named(.0))]
+    #[error("the backup holds no deleted {}", named(.0))]
     NotArchived(Key),
-    #[error("{} is not brought back: tokens, nodes and what a controller makes anew stay deleted", named(.0))]
+    #[error("{} cannot be restored: tokens, nodes and objects that a controller recreates stay deleted", named(.0))]
     StaysDeleted(Key),
     #[error("it belongs to {}, which is deleted as well; undo that first", named(.0))]
     ParentMissing(Key),

@@ -17,7 +17,10 @@ pub(crate) fn read(map: &Object) -> Result<Configuration, String> {
         return Err(format!("expected one entry with a KubeSchedulerConfiguration, found {}", data.len()));
     };
     if text.len() > MAX_BYTES {
-        return Err(format!("the configuration has {} bytes, and may have {MAX_BYTES}", text.len()));
+        return Err(format!(
+            "the configuration is {} bytes, which exceeds the limit of {MAX_BYTES} bytes",
+            text.len()
+        ));
     }
     let document = yaml::read(text.as_bytes()).map_err(|error| error.to_string())?.value;
     Configuration::read(&document).map_err(|errors| errors.join("; "))

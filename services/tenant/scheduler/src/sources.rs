@@ -184,7 +184,7 @@ fn source(api: SharedApi, what: Of) -> impl futures::Stream<Item = Signal> {
                     },
                 };
                 failures = failures.saturating_add(1);
-                tracing::debug!(resource = %of, status = %failed.1, "will ask again");
+                tracing::debug!(resource = %of, status = %failed.1, "failed to list or watch; retrying");
                 tokio::time::sleep(RETRY.after(failures)).await;
                 step = failed.0;
             }

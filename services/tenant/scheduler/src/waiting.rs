@@ -357,16 +357,16 @@ mod tests {
         assert_eq!(next(&mut waiting, 100), "", "nothing that helps");
         wake(&mut waiting, &Change::PodGone(&other));
         waiting.put(key("lesser"), pod("lesser", -1));
-        assert_eq!(next(&mut waiting, 10), "lesser", "backing off for whoever is ready");
+        assert_eq!(next(&mut waiting, 10), "lesser", "backoff lets active pods go first");
         for _ in 0..EARLY_PER_SECOND {
-            assert_eq!(next(&mut waiting, 10), "a", "nobody else is");
+            assert_eq!(next(&mut waiting, 10), "a", "no other pod is active");
             park(&mut waiting, 10);
             wake(&mut waiting, &Change::PodGone(&other));
         }
-        assert_eq!(next(&mut waiting, 10), "", "enough for one second");
+        assert_eq!(next(&mut waiting, 10), "", "the limit of early attempts is reached");
         assert_eq!(waiting.next_at(), Some(Duration::from_secs(11)));
         assert_eq!(next(&mut waiting, 11), "a");
-        assert_eq!(park(&mut waiting, 11), News::None, "said already");
+        assert_eq!(park(&mut waiting, 11), News::None, "already reported");
         wake(&mut waiting, &Change::PodGone(&other));
         assert_eq!(next(&mut waiting, 60), "a", "its backoff is over");
         park(&mut waiting, 60);

@@ -73,7 +73,7 @@ pub(crate) async fn prepare_and_bind(
         Err(why) => {
             for one in &placement.claims {
                 if let Err(status) = release(&api, &pod, one).await {
-                    tracing::debug!(pod = %pod.name, %status, "a claim stays reserved until the next attempt");
+                    tracing::debug!(pod = %pod.name, %status, "failed to release resource claim; it stays reserved until the next attempt");
                 }
             }
             Err(why)
@@ -96,7 +96,7 @@ async fn pre_bind(
     if (!placement.volumes.is_empty() || placement.claims.iter().any(claims::has_conditions))
         && let Err(status) = patch_status(api, pod, json!({"nominatedNodeName": placement.node})).await
     {
-        tracing::debug!(pod = %pod.name, %status, "the node that a pod waits for was not written");
+        tracing::debug!(pod = %pod.name, %status, "failed to set nominatedNodeName before pre-bind");
     }
     prepare(api, &placement.volumes, how.volumes_timeout).await.map_err(by("VolumeBinding"))?;
     for one in &placement.claims {
@@ -249,7 +249,7 @@ pub(crate) async fn evict(
     }]});
     // The mark is a courtesy to whoever counts disruptions; the delete is what makes room.
     if let Err(status) = patch_status(&api, &victim, condition).await {
-        tracing::debug!(pod = %victim.name, %status, "victim not marked");
+        tracing::debug!(pod = %victim.name, %status, "failed to set DisruptionTarget condition on victim");
     }
     let options = DeleteOptions { uid: Some(victim.uid.clone()), ..DeleteOptions::default() };
     let result = match api.delete(&PODS, Some(&victim.namespace), &victim.name, options).await {

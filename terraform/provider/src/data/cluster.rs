@@ -18,23 +18,40 @@ impl DataSource for Cluster {
 
     fn schema(&self) -> Schema {
         Schema {
-            description: "A cluster, by its name or id.",
+            description: "Looks up an existing cluster by name or ID.",
             attributes: vec![
-                Attribute::text("cluster", "Its name or id.").required().checked(checks::reference),
-                Attribute::text("organization", "The provider's own unless it is set.")
-                    .chosen()
-                    .checked(checks::name),
-                Attribute::text("id", "What it is called whatever its name.").computed(),
-                Attribute::text("name", "What people call it.").computed(),
-                Attribute::text("state", "`creating`, `ready` or `deleting`.").computed(),
-                Attribute::text("kubernetes_version", "Like `v1.36.0`.").computed(),
-                Attribute::number("replicas", "Cells that hold a copy of it.").computed(),
-                Attribute::text("cloud_provider", "Who makes its load balancers.").computed(),
-                Attribute::bool("dual_stack", "Whether it has IPv6 as well as IPv4.").computed(),
-                Attribute::text_list("cells", "Ids of those cells.").computed(),
-                Attribute::text_map("labels", "As they are now.").computed(),
-                Attribute::text("server_name", "Its TLS server name at the gateway.").computed(),
-                Attribute::text("created_at", "RFC 3339.").computed(),
+                Attribute::text("cluster", "Name or ID of the cluster.")
+                    .required()
+                    .checked(checks::reference),
+                Attribute::text(
+                    "organization",
+                    "Organization that owns the cluster. Defaults to the provider's `organization`.",
+                )
+                .chosen()
+                .checked(checks::name),
+                Attribute::text("id", "Immutable cluster ID.").computed(),
+                Attribute::text("name", "Name of the cluster.").computed(),
+                Attribute::text("state", "State of the cluster: `creating`, `ready` or `deleting`.")
+                    .computed(),
+                Attribute::text(
+                    "kubernetes_version",
+                    "Kubernetes version of the cluster, for example `v1.36.0`.",
+                )
+                .computed(),
+                Attribute::number("replicas", "Number of control plane replicas.").computed(),
+                Attribute::text(
+                    "cloud_provider",
+                    "Cloud provider that creates the cluster's load balancers.",
+                )
+                .computed(),
+                Attribute::bool("dual_stack", "True if the cluster supports IPv6 in addition to IPv4.")
+                    .computed(),
+                Attribute::text_list("cells", "IDs of the cells that host the cluster's replicas.")
+                    .computed(),
+                Attribute::text_map("labels", "Labels of the cluster.").computed(),
+                Attribute::text("server_name", "TLS server name (SNI) of the cluster at the gateway.")
+                    .computed(),
+                Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
             ],
         }
     }

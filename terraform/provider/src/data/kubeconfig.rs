@@ -18,17 +18,20 @@ impl DataSource for Kubeconfig {
 
     fn schema(&self) -> Schema {
         let mut attributes = vec![
-            Attribute::text("cluster", "Id or name of the cluster.").required().checked(checks::reference),
-            Attribute::text("organization", "The cluster's; the provider's own unless it is set.")
-                .chosen()
-                .checked(checks::name),
-            Attribute::text("id", "Id of the cluster.").computed(),
+            Attribute::text("cluster", "Name or ID of the cluster.").required().checked(checks::reference),
+            Attribute::text(
+                "organization",
+                "Organization that owns the cluster. Defaults to the provider's `organization`.",
+            )
+            .chosen()
+            .checked(checks::name),
+            Attribute::text("id", "ID of the cluster.").computed(),
         ];
         attributes.extend(kubeconfig::parts_schema());
         Schema {
-            description: "Access to a cluster for whoever's token or session this is. A new certificate is issued at every read, so \
-                          this suits other providers' configuration; for an output that stays the same, use \
-                          the resource of this name.",
+            description: "Issues cluster credentials for the identity that the provider authenticates as. Every read \
+             issues a new certificate, so use this data source to configure other providers. For \
+             credentials that stay the same between runs, use the `roadstead_kubeconfig` resource.",
             attributes,
         }
     }

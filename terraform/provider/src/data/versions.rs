@@ -17,10 +17,11 @@ impl DataSource for Versions {
 
     fn schema(&self) -> Schema {
         Schema {
-            description: "The Kubernetes versions that clusters can have.",
+            description: "Lists the Kubernetes versions that are available for clusters.",
             attributes: vec![
-                Attribute::text("default", "What a cluster gets unless it asks for another one.").computed(),
-                Attribute::text_list("versions", "All of them.").computed(),
+                Attribute::text("default", "Version that a new cluster gets if it does not specify one.")
+                    .computed(),
+                Attribute::text_list("versions", "All available versions.").computed(),
             ],
         }
     }

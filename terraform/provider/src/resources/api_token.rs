@@ -23,31 +23,44 @@ impl Resource for ApiTokens {
 
     fn schema(&self) -> Schema {
         Schema {
-            description: "An API token of an organisation. Nothing of it can be changed in place; one that has \
-                          expired or was deleted is made anew by the next apply.",
+            description: "An API token of an organization. Changing any argument replaces the token. If the token has \
+             expired or was deleted, the next apply creates a new one.",
             attributes: vec![
-                Attribute::text("description", "What it is for.").required().replaces(),
-                Attribute::text("role", "`admin`, `developer` or `viewer`.")
+                Attribute::text("description", "Description of the token's purpose.").required().replaces(),
+                Attribute::text("role", "Role of the token: `admin`, `developer` or `viewer`.")
                     .required()
                     .replaces()
                     .checked(check_role),
-                Attribute::text("organization", "Whose it is; the provider's own unless it is set.")
-                    .chosen()
-                    .replaces()
-                    .checked(checks::name),
+                Attribute::text(
+                    "organization",
+                    "Organization that owns the token. Defaults to the provider's `organization`.",
+                )
+                .chosen()
+                .replaces()
+                .checked(checks::name),
                 Attribute::text(
                     "cluster",
-                    "Id or name of the one cluster that it is for; all unless it is set.",
+                    "Name or ID of the only cluster that the token can access. By default, it can access \
+                     all clusters of the organization.",
                 )
                 .replaces()
                 .checked(checks::reference),
-                Attribute::number("expires_in_seconds", "Never unless it is set.")
-                    .replaces()
-                    .checked(checks::seconds),
-                Attribute::text("id", "By which it is listed.").computed(),
-                Attribute::text("secret", "What `Authorization: Bearer` takes.").computed().sensitive(),
-                Attribute::text("created_at", "RFC 3339.").computed(),
-                Attribute::text("expires_at", "RFC 3339; null if it never does.").computed(),
+                Attribute::number(
+                    "expires_in_seconds",
+                    "Lifetime of the token in seconds. By default, the token does not expire.",
+                )
+                .replaces()
+                .checked(checks::seconds),
+                Attribute::text("id", "ID of the token.").computed(),
+                Attribute::text("secret", "Secret value, for use in the `Authorization: Bearer` header.")
+                    .computed()
+                    .sensitive(),
+                Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
+                Attribute::text(
+                    "expires_at",
+                    "Expiration time in RFC 3339 format, or null if the token does not expire.",
+                )
+                .computed(),
             ],
         }
     }
@@ -68,7 +81,7 @@ impl Resource for ApiTokens {
                 |made: &CreatedToken| made.token.id.clone(),
             )
             .await
-            .map_err(|error| error.told("make an API token"))?;
+            .map_err(|error| error.told("create an API token"))?;
         Ok(state_of(&made.token, &made.secret, planned).with("organization", org.as_str()))
     }
 
@@ -96,10 +109,10 @@ impl Resource for ApiTokens {
 
     async fn import(&self, _call: &Call, id: &str) -> Result<Object, Diagnostic> {
         Err(Diagnostic::error(
-            "An API token cannot be imported",
+            "API tokens cannot be imported",
             format!(
-                "Its secret was shown once, when {id:?} was made. Let Terraform make another one, and delete \
-                 this one."
+                "The secret of {id:?} was returned only when the token was created. Create a new token \
+                 with Terraform and delete this one."
             ),
         ))
     }
@@ -117,14 +130,14 @@ fn check_role(value: &Value) -> Result<(), String> {
     let Value::Text(text) = value else { return Ok(()) };
     match Role::parse(text) {
         Some(role) if role != Role::Provider => Ok(()),
-        _ => Err(format!("{text:?} is no role of an organisation; admin, developer and viewer are.")),
+        _ => Err(format!("{text:?} is not a valid role. Use admin, developer or viewer.")),
     }
 }
 
 fn request(planned: &Object, org: &Slug) -> Result<CreateToken, Diagnostic> {
     let role = planned.text("role").unwrap_or_default();
     let role = check_role(&role.into())
-        .and_then(|()| Role::parse(role).ok_or_else(|| "It has no value.".to_owned()))
+        .and_then(|()| Role::parse(role).ok_or_else(|| "A value is required.".to_owned()))
         .map_err(|why| Diagnostic::error("Invalid role", why).at("role"))?;
     Ok(CreateToken {
         description: planned.text("description").unwrap_or_default().to_owned(),

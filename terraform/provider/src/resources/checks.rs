@@ -13,8 +13,8 @@ pub fn name(value: &Value) -> Result<(), String> {
     match text.parse::<Slug>() {
         Ok(_) => Ok(()),
         Err(_) => Err(format!(
-            "{text:?} is no name: 1 to 40 lower case letters, digits and '-', beginning with a letter and not \
-             ending with '-'."
+            "{text:?} is not a valid name. Use 1 to 40 lowercase letters, digits and '-'. The name must \
+             start with a letter and must not end with '-'."
         )),
     }
 }
@@ -24,7 +24,7 @@ pub fn reference(value: &Value) -> Result<(), String> {
     let Value::Text(text) = value else { return Ok(()) };
     match text.parse::<fleet_model::ClusterRef>() {
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("{text:?} is neither the name nor the id of a cluster.")),
+        Err(_) => Err(format!("{text:?} is not a valid cluster name or ID.")),
     }
 }
 
@@ -35,7 +35,7 @@ pub fn labels(value: &Value) -> Result<(), String> {
     for (key, value) in items {
         match value {
             Value::Text(text) => drop(labels.insert(key.clone(), text.clone())),
-            _ => return Err(format!("label {key:?} has no value; \"\" is one.")),
+            _ => return Err(format!("Label {key:?} has no value. Use \"\" for an empty value.")),
         }
     }
     first(check_labels(&labels))
@@ -44,7 +44,7 @@ pub fn labels(value: &Value) -> Result<(), String> {
 pub fn replicas(value: &Value) -> Result<(), String> {
     match value {
         Value::Number(number) if [1.0, 3.0, 5.0].contains(number) => Ok(()),
-        Value::Number(number) => Err(format!("A cluster has 1, 3 or 5 replicas, not {number}.")),
+        Value::Number(number) => Err(format!("The number of replicas must be 1, 3 or 5, not {number}.")),
         _ => Ok(()),
     }
 }
@@ -98,19 +98,19 @@ mod tests {
         let label = |value: Value| Value::Map(BTreeMap::from([("team".to_owned(), value)]));
         for (check, value, wanted) in [
             (name as Check, Value::from("web"), "fine"),
-            (name, "Web".into(), "\"Web\" is no name"),
-            (name, "../x".into(), "\"../x\" is no name"),
-            (name, "".into(), "\"\" is no name"),
+            (name, "Web".into(), "\"Web\" is not a valid name"),
+            (name, "../x".into(), "\"../x\" is not a valid name"),
+            (name, "".into(), "\"\" is not a valid name"),
             (reference, "web".into(), "fine"),
             (reference, "01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10".into(), "fine"),
-            (reference, "a/b".into(), "\"a/b\" is neither"),
+            (reference, "a/b".into(), "\"a/b\" is not a valid cluster"),
             (labels, label("red".into()), "fine"),
             (labels, label("".into()), "fine"),
             (labels, label("a/b".into()), "Label \"team\": value \"a/b\""),
-            (labels, label(Value::Null), "label \"team\" has no value"),
+            (labels, label(Value::Null), "Label \"team\" has no value"),
             (replicas, 1u32.into(), "fine"),
             (replicas, 3u32.into(), "fine"),
-            (replicas, 2u32.into(), "A cluster has 1, 3 or 5 replicas, not 2."),
+            (replicas, 2u32.into(), "The number of replicas must be 1, 3 or 5, not 2."),
             (size, 0u32.into(), "fine"),
             (size, 1000u32.into(), "fine"),
             (size, 1001u32.into(), "1001 is not a whole number of machines from 0 to 1000."),

@@ -24,47 +24,73 @@ impl Resource for Clusters {
 
     fn schema(&self) -> Schema {
         Schema {
-            description: "A Kubernetes cluster: its control plane. Import it by `ORGANIZATION/CLUSTER`.",
+            description: "The control plane of a Kubernetes cluster. Import an existing cluster with the ID \
+             `ORGANIZATION/CLUSTER`.",
             attributes: vec![
-                Attribute::text("name", "Unique in the organisation; may be changed in place.")
-                    .required()
-                    .checked(checks::name),
-                Attribute::text("organization", "The provider's own unless it is set. A change replaces it.")
-                    .chosen()
-                    .replaces()
-                    .checked(checks::name),
+                Attribute::text(
+                    "name",
+                    "Name of the cluster, unique within the organization. Can be updated in place.",
+                )
+                .required()
+                .checked(checks::name),
+                Attribute::text(
+                    "organization",
+                    "Organization that owns the cluster. Defaults to the provider's `organization`. Changing \
+                 it replaces the cluster.",
+                )
+                .chosen()
+                .replaces()
+                .checked(checks::name),
                 Attribute::text(
                     "kubernetes_version",
-                    "Like `v1.36.0`; the manager's default unless it is set.",
+                    "Kubernetes version, for example `v1.36.0`. Defaults to the manager's default \
+                     version. Cannot be changed after creation.",
                 )
                 .chosen()
                 .refuses(
-                    "A cluster keeps the version it was made with, and replacing it would lose what is in \
-                         it. Set the old version again, or make a new cluster beside it. To lose this one, \
-                         `terraform taint` it.",
+                    "The Kubernetes version cannot be changed after creation, and replacing the cluster \
+                     would delete all its data. Restore the previous value, or create a second cluster. \
+                     To replace this cluster and lose its data, run `terraform taint` on it.",
                 ),
-                Attribute::number("replicas", "Cells that hold a copy of it: 1, 3 or 5; changed in place.")
-                    .default(1u32)
-                    .checked(checks::replicas),
+                Attribute::number(
+                    "replicas",
+                    "Number of control plane replicas: 1, 3 or 5. Defaults to 1. Can be updated in place.",
+                )
+                .default(1u32)
+                .checked(checks::replicas),
                 Attribute::text(
                     "cloud_provider",
-                    "Who makes its load balancers, and its node pools that name none; the fleet's first unless it \
-                     is set. A change replaces it.",
+                    "Cloud provider for the cluster's load balancers, and the default for its node \
+                     pools. Defaults to the first cloud provider of the fleet. Changing it replaces the \
+                     cluster.",
                 )
                 .chosen()
                 .replaces(),
-                Attribute::bool("dual_stack", "Whether pods and Services get IPv6 addresses too; off unless it is set.")
+                Attribute::bool(
+                    "dual_stack",
+                    "If true, pods and Services also get IPv6 addresses. Defaults to false. Cannot be \
+                 changed after creation.",
+                )
                 .chosen()
                 .refuses(
-                    "A cluster keeps the IP families it was made with, and replacing it would lose what is in it. \
-                     Make a new cluster beside it. To lose this one, `terraform taint` it.",
+                    "The IP families cannot be changed after creation, and replacing the cluster would \
+                     delete all its data. Create a second cluster instead. To replace this cluster and \
+                     lose its data, run `terraform taint` on it.",
                 ),
-                Attribute::text_map("labels", "In Kubernetes' syntax, at most 64.").checked(checks::labels),
-                Attribute::text("id", "What it is called whatever its name; use this in other resources.")
+                Attribute::text_map(
+                    "labels",
+                    "Labels of the cluster, in Kubernetes label syntax. At most 64 are allowed.",
+                )
+                .checked(checks::labels),
+                Attribute::text(
+                    "id",
+                    "Immutable cluster ID. Use it to refer to the cluster in other resources.",
+                )
+                .computed(),
+                Attribute::text("server_name", "TLS server name (SNI) of the cluster at the gateway.")
                     .computed(),
-                Attribute::text("server_name", "Its TLS server name at the gateway.").computed(),
-                Attribute::text("created_at", "RFC 3339.").computed(),
-                Attribute::text("state", "`creating` or `ready`.").reported(),
+                Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
+                Attribute::text("state", "State of the cluster: `creating` or `ready`.").reported(),
                 timeouts::attribute(),
             ],
         }
@@ -124,7 +150,7 @@ impl Resource for Clusters {
         let org = call.organization(state)?;
         let id = id_of(state)?;
         let change = change(state, planned)?;
-        let doing = format!("change the cluster {}", state.text("name").unwrap_or_default());
+        let doing = format!("update the cluster {}", state.text("name").unwrap_or_default());
         let changed = if change == UpdateCluster::default() {
             call.client().cluster(&org, id).await
         } else {
@@ -155,8 +181,10 @@ impl Resource for Clusters {
     async fn import(&self, call: &Call, id: &str) -> Result<Object, Diagnostic> {
         let form = || {
             Diagnostic::error(
-                "Cannot import a cluster by this",
-                format!("{id:?} is not ORGANIZATION/CLUSTER, where CLUSTER is a name or an id."),
+                "Invalid import ID for a cluster",
+                format!(
+                    "{id:?} does not have the form ORGANIZATION/CLUSTER, where CLUSTER is a name or an ID."
+                ),
             )
         };
         let (org, name) = id.split_once('/').ok_or_else(form)?;
@@ -210,7 +238,7 @@ async fn ready(call: &Call, org: &Slug, id: TenantId) -> Result<Cluster, Diagnos
         let cluster = call.client().cluster(org, id).await?;
         Ok(match cluster.state {
             ClusterState::Ready => Looked::Done(cluster),
-            ClusterState::Deleting => Looked::Failed("it is being deleted".to_owned()),
+            ClusterState::Deleting => Looked::Failed("the cluster is being deleted".to_owned()),
             ClusterState::Creating => match cluster.operation {
                 // It says how far it is, and why it goes no further.
                 Some(operation) => match call.client().operation(org, operation).await {
@@ -226,7 +254,7 @@ async fn ready(call: &Call, org: &Slug, id: TenantId) -> Result<Cluster, Diagnos
             },
         })
     });
-    looked.await.map_err(|why| why.told("bring the cluster up"))
+    looked.await.map_err(|why| why.told("start the cluster"))
 }
 
 fn request(planned: &Object) -> Result<CreateCluster, Diagnostic> {

@@ -25,32 +25,44 @@ impl Resource for JoinTokens {
 
     fn schema(&self) -> Schema {
         Schema {
-            description: "A token with which machines join a cluster. One that has expired is made anew by the \
-                          next apply; nothing of it can be changed in place.",
+            description: "A token with which machines join a cluster as nodes. Changing any argument replaces the \
+             token. If the token has expired, the next apply creates a new one.",
             attributes: vec![
-                Attribute::text("cluster", "Id of the cluster (or its name).")
+                Attribute::text("cluster", "ID or name of the cluster.")
                     .required()
                     .replaces()
                     .same_as(&["cluster_id"])
                     .checked(checks::reference),
-                Attribute::text("organization", "The cluster's; the provider's own unless it is set.")
-                    .chosen()
-                    .replaces()
-                    .checked(checks::name),
-                Attribute::text("description", "What it is for.").replaces(),
-                Attribute::number("expires_in_seconds", "A day unless it is set, 30 days at most.")
-                    .replaces()
-                    .checked(checks::join_token_seconds),
-                Attribute::text("id", "The six characters by which the cluster lists it.").computed(),
-                Attribute::text("cluster_id", "Id of its cluster.").computed(),
-                Attribute::text("token", "The secret.").computed().sensitive(),
-                Attribute::text("command", "What to run on the machine, token and all.")
-                    .computed()
-                    .sensitive(),
-                Attribute::text("server", "Where the machine dials, `https://IP:PORT`.").computed(),
-                Attribute::text("tls_server_name", "Its cluster's name at that server.").computed(),
-                Attribute::text("ca_cert_hash", "`sha256:…` of the cluster CA's public key.").computed(),
-                Attribute::text("expires_at", "RFC 3339.").computed(),
+                Attribute::text(
+                    "organization",
+                    "Organization that owns the cluster. Defaults to the provider's `organization`.",
+                )
+                .chosen()
+                .replaces()
+                .checked(checks::name),
+                Attribute::text("description", "Description of the token's purpose.").replaces(),
+                Attribute::number(
+                    "expires_in_seconds",
+                    "Lifetime of the token in seconds. Defaults to one day. The maximum is 30 days.",
+                )
+                .replaces()
+                .checked(checks::join_token_seconds),
+                Attribute::text("id", "Six-character public ID of the token.").computed(),
+                Attribute::text("cluster_id", "ID of the cluster.").computed(),
+                Attribute::text("token", "Secret value of the token.").computed().sensitive(),
+                Attribute::text(
+                    "command",
+                    "Command to run on the machine to join the cluster. It contains the token.",
+                )
+                .computed()
+                .sensitive(),
+                Attribute::text("server", "Address that the machine connects to, as `https://IP:PORT`.")
+                    .computed(),
+                Attribute::text("tls_server_name", "TLS server name (SNI) of the cluster at that address.")
+                    .computed(),
+                Attribute::text("ca_cert_hash", "Hash of the cluster CA's public key, as `sha256:HEX`.")
+                    .computed(),
+                Attribute::text("expires_at", "Expiration time in RFC 3339 format.").computed(),
             ],
         }
     }
@@ -59,7 +71,7 @@ impl Resource for JoinTokens {
         let org = call.organization(planned)?;
         let cluster = cluster_of(planned)?;
         let request = request(planned);
-        let doing = format!("make a join token of {cluster}");
+        let doing = format!("create a join token for {cluster}");
         let found = call
             .client()
             .cluster(&org, &cluster)
@@ -115,10 +127,10 @@ impl Resource for JoinTokens {
 
     async fn import(&self, _call: &Call, id: &str) -> Result<Object, Diagnostic> {
         Err(Diagnostic::error(
-            "A join token cannot be imported",
+            "Join tokens cannot be imported",
             format!(
-                "Its secret was shown once, when {id:?} was made. Let Terraform make another one, and delete \
-                 this one."
+                "The secret of {id:?} was returned only when the token was created. Create a new token \
+                 with Terraform and delete this one."
             ),
         ))
     }
@@ -144,7 +156,7 @@ fn request(planned: &Object) -> CreateJoinToken {
 fn cluster_of(object: &Object) -> Result<ClusterRef, Diagnostic> {
     let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
     text.parse().map_err(|_| {
-        Diagnostic::error("Invalid cluster", format!("{text:?} is neither the name nor the id of a cluster."))
+        Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
             .at("cluster")
     })
 }

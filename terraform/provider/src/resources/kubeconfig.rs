@@ -30,22 +30,27 @@ impl Resource for Kubeconfigs {
 
     fn schema(&self) -> Schema {
         let mut attributes = vec![
-            Attribute::text("cluster", "Id of the cluster (or its name).")
+            Attribute::text("cluster", "ID or name of the cluster.")
                 .required()
                 .replaces()
                 .same_as(&["id"])
                 .checked(checks::reference),
-            Attribute::text("organization", "The cluster's; the provider's own unless it is set.")
-                .chosen()
-                .replaces()
-                .checked(checks::name),
-            Attribute::text("id", "Id of the cluster.").computed(),
+            Attribute::text(
+                "organization",
+                "Organization that owns the cluster. Defaults to the provider's `organization`.",
+            )
+            .chosen()
+            .replaces()
+            .checked(checks::name),
+            Attribute::text("id", "ID of the cluster.").computed(),
         ];
         attributes.extend(parts_schema());
         Schema {
-            description: "Access to a cluster for whoever's token or session this is, issued once and renewed \
-                          7 days before its end. Deleting it forgets it; it is refused once the API token that \
-                          asked for it is deleted, or the member who did is removed or demoted.",
+            description: "Cluster credentials for the identity that the provider authenticates as. They are issued \
+             once and renewed by an apply in the last 7 days (at most the last third) of their lifetime. \
+             Destroying this resource only removes it from the state. The credentials stop working when \
+             the API token that requested them is deleted, or when the member who requested them is \
+             removed or demoted.",
             attributes,
         }
     }
@@ -74,8 +79,8 @@ impl Resource for Kubeconfigs {
 
     async fn import(&self, _call: &Call, _id: &str) -> Result<Object, Diagnostic> {
         Err(Diagnostic::error(
-            "A kubeconfig cannot be imported",
-            "The manager keeps none. Let Terraform have one issued.",
+            "Kubeconfigs cannot be imported",
+            "The manager does not store kubeconfigs. Create a new one with Terraform.",
         ))
     }
 }
@@ -83,13 +88,21 @@ impl Resource for Kubeconfigs {
 /// What resource and data source give out.
 pub(crate) fn parts_schema() -> Vec<Attribute> {
     vec![
-        Attribute::text("kubeconfig", "YAML, for a file that `KUBECONFIG` names.").computed().sensitive(),
-        Attribute::text("host", "`https://IP:PORT` of the gateway.").computed(),
-        Attribute::text("tls_server_name", "The cluster's name at the gateway.").computed(),
-        Attribute::text("cluster_ca_certificate", "PEM.").computed(),
-        Attribute::text("client_certificate", "PEM.").computed(),
-        Attribute::text("client_key", "PEM.").computed().sensitive(),
-        Attribute::text("expires_at", "When the client certificate does, RFC 3339.").computed(),
+        Attribute::text(
+            "kubeconfig",
+            "Complete kubeconfig in YAML. Write it to a file and set `KUBECONFIG` to its path.",
+        )
+        .computed()
+        .sensitive(),
+        Attribute::text("host", "Address of the gateway, as `https://IP:PORT`.").computed(),
+        Attribute::text("tls_server_name", "TLS server name (SNI) of the cluster at the gateway.").computed(),
+        Attribute::text("cluster_ca_certificate", "CA certificate of the cluster in PEM format.").computed(),
+        Attribute::text("client_certificate", "Client certificate in PEM format.").computed(),
+        Attribute::text("client_key", "Private key of the client certificate in PEM format.")
+            .computed()
+            .sensitive(),
+        Attribute::text("expires_at", "Expiration time of the client certificate in RFC 3339 format.")
+            .computed(),
     ]
 }
 
@@ -98,18 +111,18 @@ pub(crate) async fn issue(call: &Call, wanted: &Object) -> Result<Object, Diagno
     let org = call.organization(wanted)?;
     let text = wanted.text("cluster").unwrap_or_default();
     let cluster: ClusterRef = text.parse().map_err(|_| {
-        Diagnostic::error("Invalid cluster", format!("{text:?} is neither the name nor the id of a cluster."))
+        Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
             .at("cluster")
     })?;
-    let doing = format!("have a kubeconfig of {cluster} issued");
+    let doing = format!("issue a kubeconfig for {cluster}");
     let failed = |error| client_refused(&doing, &error).at("cluster");
     let found = call.client().cluster(&org, cluster).await.map_err(failed)?;
     let yaml = call.client().kubeconfig(&org, found.id).await.map_err(failed)?.kubeconfig;
     let parts = take_apart(&yaml).ok_or_else(|| {
         Diagnostic::error(
             format!("Cannot {doing}"),
-            "The manager's answer is no kubeconfig that this provider understands. Use the provider of the \
-             manager's version.",
+            "The manager returned a kubeconfig that this provider cannot parse. Use the provider version \
+             that matches the manager.",
         )
     })?;
     Ok(parts.with("cluster", text).with("organization", org.as_str()).with("id", found.id.to_string()))

@@ -30,8 +30,11 @@ fn id_of<T: FromStr>(state: &Object, kind: &str) -> Result<T, Diagnostic> {
     let text = state.text("id").unwrap_or_default();
     text.parse().map_err(|_| {
         Diagnostic::error(
-            "The state has no usable id",
-            format!("{text:?} is no id of a {kind}. Take it out with `terraform state rm` and import it."),
+            "Invalid ID in state",
+            format!(
+                "{text:?} is not a valid {kind} ID. Remove the resource with `terraform state rm` and import \
+             it again."
+            ),
         )
         .at("id")
     })
@@ -52,16 +55,20 @@ mod tests {
             let mut names: Vec<&str> = attributes.iter().map(|one| one.name).collect();
             names.sort_unstable();
             names.dedup();
-            assert_eq!(names.len(), attributes.len(), "{type_name}: a name twice");
+            assert_eq!(names.len(), attributes.len(), "{type_name}: duplicate attribute name");
             for one in attributes {
                 let fine = one.name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
                 assert!(fine && !RESERVED.contains(&one.name), "{type_name}.{}", one.name);
-                assert!(!one.description.is_empty(), "{type_name}.{} is not described", one.name);
+                assert!(!one.description.is_empty(), "{type_name}.{} has no description", one.name);
                 if let crate::schema::Kind::Single(of) | crate::schema::Kind::Set(of) = &one.kind {
                     check(&format!("{type_name}.{}", one.name), of);
                 }
                 for other in one.same_as {
-                    assert!(names.contains(other), "{type_name}.{} is the same as nothing", one.name);
+                    assert!(
+                        names.contains(other),
+                        "{type_name}.{}: `same_as` names an unknown attribute",
+                        one.name
+                    );
                 }
             }
         }

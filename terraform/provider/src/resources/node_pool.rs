@@ -36,49 +36,52 @@ impl Resource for NodePools {
 
     fn schema(&self) -> Schema {
         let taint = vec![
-            Attribute::text("key", "In Kubernetes' syntax.").required(),
-            Attribute::text("value", "May be left out."),
-            Attribute::text("effect", "`NoSchedule`, `PreferNoSchedule` or `NoExecute`.").required(),
+            Attribute::text("key", "Taint key, in Kubernetes syntax.").required(),
+            Attribute::text("value", "Optional taint value."),
+            Attribute::text("effect", "Taint effect: `NoSchedule`, `PreferNoSchedule` or `NoExecute`.")
+                .required(),
         ];
         Schema {
-            description: "Machines of one kind that join a cluster. Import it by `ORGANIZATION/CLUSTER/POOL`.",
+            description: "A group of identical machines that join a cluster as nodes. Import an existing pool with \
+             the ID `ORGANIZATION/CLUSTER/POOL`.",
             attributes: vec![
-                Attribute::text("name", "Unique in the cluster; may be changed in place.")
+                Attribute::text("name", "Name of the node pool, unique within the cluster. Can be updated in place.")
                     .required()
                     .checked(checks::name),
-                Attribute::text("cluster", "Id of the cluster (or its name). Another cluster replaces it.")
+                Attribute::text("cluster", "ID or name of the cluster. Changing it to another cluster replaces the node pool.")
                     .required()
                     .replaces()
                     .same_as(&["cluster_id", "cluster_name"])
                     .checked(checks::reference),
-                Attribute::text("organization", "The cluster's; the provider's own unless it is set.")
+                Attribute::text("organization", "Organization that owns the cluster. Defaults to the provider's `organization`.")
                     .chosen()
                     .replaces()
                     .checked(checks::name),
-                Attribute::number("size", "Machines wanted, 0 to 1000; changed in place.")
+                Attribute::number("size", "Desired number of machines, from 0 to 1000. Can be updated in place.")
                     .required()
                     .checked(checks::size),
-                Attribute::text("machine_type", "The cloud provider's default unless it is set.")
+                Attribute::text("machine_type", "Machine type. Defaults to the cloud provider's default type. Changing it replaces the node pool.")
                     .chosen()
                     .replaces(),
                 Attribute::text(
                     "cloud_provider",
-                    "Who makes the machines; the cluster's own unless it is set.",
+                    "Cloud provider that creates the machines. Defaults to the cluster's cloud provider. \
+                     Changing it replaces the node pool.",
                 )
                 .chosen()
                 .replaces(),
-                Attribute::text_map("labels", "Of its nodes; changed in place.").checked(checks::labels),
-                Attribute::set("taints", "Of its nodes. A change replaces it.", taint)
+                Attribute::text_map("labels", "Labels for the pool's nodes. Can be updated in place.").checked(checks::labels),
+                Attribute::set("taints", "Taints for the pool's nodes. Changing them replaces the node pool.", taint)
                     .replaces()
                     .checked(check_all_taints),
-                Attribute::bool("wait_for_ready", "Whether to wait until all of its nodes are Ready.")
+                Attribute::bool("wait_for_ready", "If true, create and update wait until all nodes are Ready. Defaults to true.")
                     .default(true),
-                Attribute::text("id", "What it is called whatever its name.").computed(),
-                Attribute::text("cluster_id", "Id of its cluster.").computed(),
-                Attribute::text("cluster_name", "Name of its cluster.").reported(),
-                Attribute::text("created_at", "RFC 3339.").computed(),
-                Attribute::text("state", "`provisioning`, `ready`, `resizing` or `failed`.").reported(),
-                Attribute::number("ready", "Nodes that are Ready.").reported(),
+                Attribute::text("id", "Immutable node pool ID.").computed(),
+                Attribute::text("cluster_id", "ID of the cluster.").computed(),
+                Attribute::text("cluster_name", "Name of the cluster.").reported(),
+                Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
+                Attribute::text("state", "State of the node pool: `provisioning`, `ready`, `resizing` or `failed`.").reported(),
+                Attribute::number("ready", "Number of nodes that are Ready.").reported(),
                 timeouts::attribute(),
             ],
         }
@@ -146,7 +149,7 @@ impl Resource for NodePools {
         let org = call.organization(state)?;
         let (cluster, id) = (cluster_of(state)?, id_of(state)?);
         let change = change(state, planned)?;
-        let doing = format!("change the node pool {}", state.text("name").unwrap_or_default());
+        let doing = format!("update the node pool {}", state.text("name").unwrap_or_default());
         let changed = if change == UpdateNodePool::default() {
             call.client().node_pool(&org, cluster, id).await
         } else {
@@ -178,8 +181,10 @@ impl Resource for NodePools {
     async fn import(&self, call: &Call, id: &str) -> Result<Object, Diagnostic> {
         let form = || {
             Diagnostic::error(
-                "Cannot import a node pool by this",
-                format!("{id:?} is not ORGANIZATION/CLUSTER/POOL, the last two names or ids."),
+                "Invalid import ID for a node pool",
+                format!(
+                    "{id:?} does not have the form ORGANIZATION/CLUSTER/POOL, where CLUSTER and POOL are names or IDs."
+                ),
             )
         };
         let parts: Vec<&str> = id.split('/').collect();
@@ -233,7 +238,7 @@ async fn settled(call: &Call, org: &Slug, state: &Object, pool: NodePool) -> Res
         };
         Ok(look(found, since.elapsed()))
     });
-    looked.await.map_err(|why| why.told("have the node pool's nodes Ready"))
+    looked.await.map_err(|why| why.told("start the node pool's nodes"))
 }
 
 fn look(pool: NodePool, failing_for: Duration) -> Looked<NodePool> {
@@ -241,7 +246,7 @@ fn look(pool: NodePool, failing_for: Duration) -> Looked<NodePool> {
     let progress = format!("{} of {} nodes are Ready {message}", pool.ready, pool.size).trim_end().to_owned();
     match pool.state {
         NodePoolState::Ready => Looked::Done(pool),
-        NodePoolState::Deleting => Looked::Failed("it is being deleted".to_owned()),
+        NodePoolState::Deleting => Looked::Failed("the node pool is being deleted".to_owned()),
         NodePoolState::Failed if failing_for >= FAILED_FOR => Looked::Failed(progress),
         NodePoolState::Failed | NodePoolState::Provisioning | NodePoolState::Resizing => {
             Looked::NotYet(progress)
@@ -260,7 +265,9 @@ fn taints(object: &Object) -> Result<Vec<Taint>, String> {
             key: one.text("key").unwrap_or_default().to_owned(),
             value: one.text("value").unwrap_or_default().to_owned(),
             effect: TaintEffect::parse(effect).ok_or_else(|| {
-                format!("{effect:?} is no effect; NoSchedule, PreferNoSchedule and NoExecute are.")
+                format!(
+                    "{effect:?} is not a valid taint effect. Use NoSchedule, PreferNoSchedule or NoExecute."
+                )
             })?,
         })
     };
@@ -316,7 +323,8 @@ fn change(state: &Object, planned: &Object) -> Result<UpdateNodePool, Diagnostic
 
 fn size_of(planned: &Object) -> Result<u32, Diagnostic> {
     planned.whole("size").ok_or_else(|| {
-        let why = checks::size(planned.get("size")).err().unwrap_or_else(|| "It has no value.".to_owned());
+        let why =
+            checks::size(planned.get("size")).err().unwrap_or_else(|| "A value is required.".to_owned());
         Diagnostic::error("Invalid size", why).at("size")
     })
 }
@@ -325,7 +333,7 @@ fn size_of(planned: &Object) -> Result<u32, Diagnostic> {
 fn cluster_of(object: &Object) -> Result<ClusterRef, Diagnostic> {
     let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
     text.parse().map_err(|_| {
-        Diagnostic::error("Invalid cluster", format!("{text:?} is neither the name nor the id of a cluster."))
+        Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
             .at("cluster")
     })
 }
@@ -482,7 +490,7 @@ mod tests {
     fn taints_are_judged_while_planning() {
         for (key, effect, wanted) in [
             ("gpu", "NoSchedule", "fine"),
-            ("gpu", "Never", "\"Never\" is no effect"),
+            ("gpu", "Never", "\"Never\" is not a valid taint effect"),
             ("g pu", "NoExecute", "Taint: key \"g pu\""),
         ] {
             let one = Object::default().with("key", key).with("effect", effect);

@@ -16,11 +16,12 @@ pub fn attribute() -> Attribute {
     let one = |name, description| Attribute::text(name, description);
     Attribute::single(
         NAME,
-        "How long to wait for what was asked for, like `10m` or `1h30m`. What is going on goes on after that.",
+        "Maximum time to wait for each operation, for example `10m` or `1h30m`. After a timeout, the \
+         operation continues on the server.",
         vec![
-            one("create", "For the making."),
-            one("update", "For changes in place."),
-            one("delete", "For the removal."),
+            one("create", "Timeout for creating the resource."),
+            one("update", "Timeout for updating the resource in place."),
+            one("delete", "Timeout for deleting the resource."),
         ],
     )
     .checked(check)
@@ -32,7 +33,8 @@ fn check(value: &Value) -> Result<(), String> {
         if let Value::Text(text) = value {
             parse(text).ok_or_else(|| {
                 format!(
-                    "{name} = {text:?} is no length of time from 1s to 7 days; \"90s\" and \"1h30m\" are."
+                    "{name} = {text:?} is not a valid duration between 1s and 7 days. Use a value such \
+                     as \"90s\" or \"1h30m\"."
                 )
             })?;
         }

@@ -72,7 +72,7 @@ impl History {
                     .with_context(|| format!("{} at {revision}", name(object)))?;
             }
         }
-        println!("{made} pods were made, none too many");
+        println!("{made} pods were created, none in excess");
         Ok(())
     }
 }

@@ -37,9 +37,9 @@ fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
         let soak = async {
             workloads::prepare(&api).await?;
             disturb(cells, &api, Duration::from_secs(seconds)).await?;
-            eventually("all is as desired", async || workloads::is_converged(&api).await).await?;
+            eventually("all workloads have converged", async || workloads::is_converged(&api).await).await?;
             eventually("nothing is left", async || workloads::clear(&api).await).await?;
-            eventually("the history is whole", async || history.is_whole()).await
+            eventually("the history is complete", async || history.is_whole()).await
         };
         tokio::select! {
             outcome = soak => outcome?,
@@ -65,8 +65,10 @@ async fn disturb(cells: &mut Cells, api: &Api, time: Duration) -> Result<()> {
         let restarts = faults % 2 == 0;
         if restarts { cells.kill(leader) } else { cells.signal(leader, Signal::SIGSTOP) }?;
         workloads::edit(api, &mut random).await?;
-        eventually("another leads", async || (cells.leader().await? != leader).then_some(()).context("none"))
-            .await?;
+        eventually("another cell is the leader", async || {
+            (cells.leader().await? != leader).then_some(()).context("none")
+        })
+        .await?;
         if restarts { cells.start(leader) } else { cells.signal(leader, Signal::SIGCONT) }?;
         cells.serves(leader).await?;
         faults += 1;

@@ -49,7 +49,7 @@ pub async fn edit(api: &Api, random: &mut StdRng) -> Result<()> {
         }
         _ => json!({"replicas": size}),
     };
-    eventually("an edit is taken", async || {
+    eventually("an edit succeeds", async || {
         api.create(&format!("{base}/{resource}"), &manifest(resource, app)).await?;
         match kind {
             0 => {

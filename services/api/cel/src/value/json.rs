@@ -143,7 +143,7 @@ fn parts_to_json(value: &Value<'_>, levels: usize, left: &mut usize) -> Result<J
         Value::Uint(value) => Json::from(*value),
         Value::Double(value) => match Number::from_f64(*value) {
             Some(number) => Json::Number(number),
-            None => return wrong("NaN and infinity have no JSON"),
+            None => return wrong("NaN and infinity cannot be represented in JSON"),
         },
         Value::String(text) => Json::from(text.as_str()),
         Value::Bytes(bytes) => Json::from(BASE64.encode(bytes)),

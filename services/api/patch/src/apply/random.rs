@@ -137,9 +137,14 @@ fn applying_holds_its_promises() {
         let told = |what: &str| format!("seed {seed}, {gvk}: {what}");
 
         let made = apply(&by("ann"), None, &one, false).unwrap();
-        assert_eq!(unmanaged(&made), unmanaged(&one), "{}", told("creating is taking it as it is"));
+        assert_eq!(
+            unmanaged(&made),
+            unmanaged(&one),
+            "{}",
+            told("a create stores the configuration unchanged")
+        );
         let again = apply(&by("ann"), Some(&made), &one, false).unwrap();
-        assert_eq!(again, made, "{}", told("applying twice is applying once"));
+        assert_eq!(again, made, "{}", told("apply is idempotent"));
 
         let both = apply(&by("bob"), Some(&made), &two, true).unwrap();
         let shape = Shape::of(message);
@@ -148,10 +153,10 @@ fn applying_holds_its_promises() {
             typed::merge(shape, Some(&merged), Some(&unmanaged(&two))).unwrap(),
             merged,
             "{}",
-            told("what is applied is there")
+            told("applied fields are present")
         );
         let twice = apply(&by("bob"), Some(&both), &two, false).unwrap();
-        assert_eq!(twice, both, "{}", told("owning it, there is no conflict"));
+        assert_eq!(twice, both, "{}", told("a manager has no conflict with its own fields"));
 
         // Saying nothing gives everything up that nobody else says.
         let mut nothing = Document::default();
@@ -180,7 +185,7 @@ fn applying_holds_its_promises() {
                 lost.paths().iter().all(|path| path.ends_with(']')
                     || there.paths().iter().any(|other| other.starts_with(path.as_str()))),
                 "{}",
-                told(&format!("{} owns what is not there: {:?}", manager.name, lost.paths()))
+                told(&format!("{} owns fields that do not exist: {:?}", manager.name, lost.paths()))
             );
         }
 
@@ -190,7 +195,7 @@ fn applying_holds_its_promises() {
         let unchanged = strategic_merge(message, &before, &json!({})).unwrap();
         assert_eq!(unchanged, before, "{}", told("an empty patch changes nothing"));
         let merged = merge_patch(&before, &patch);
-        assert_eq!(merge_patch(&merged, &patch), merged, "{}", told("merge patch twice"));
+        assert_eq!(merge_patch(&merged, &patch), merged, "{}", told("merge patch is idempotent"));
         assert!(json_patch(&before, &patch).is_err());
     }
 }

@@ -147,9 +147,9 @@ impl Written {
             refuse(top("podMaxBackoffSeconds").invalid(most, why));
         }
         if !self.extenders.is_empty() {
-            refuse(
-                top("extenders").forbidden("a hosted scheduler calls nobody; run a scheduler of your own"),
-            );
+            refuse(top("extenders").forbidden(
+                "the hosted scheduler does not support extenders; run your own scheduler instead",
+            ));
         }
         if self.profiles.len() > MAX_PROFILES {
             refuse(top("profiles").too_many(self.profiles.len(), MAX_PROFILES));

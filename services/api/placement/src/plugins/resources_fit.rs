@@ -417,7 +417,7 @@ mod tests {
         ] {
             let spec = json!({"containers": [cpu("2", "")], "status": status(allocated, actual, why)});
             let got = pod("p", spec).needs.requests.milli_cpu;
-            assert_eq!(got, wanted, "{allocated} promised, {actual} given, {why}");
+            assert_eq!(got, wanted, "{allocated} allocated, {actual} actual, {why}");
         }
     }
 

@@ -160,7 +160,7 @@ impl Both {
                 continue;
             }
             let fits = self.model.nodes.values().any(|node| self.model.fits(&pod, node));
-            assert!(!fits, "{}: {pod:?} sleeps through {change:?}", self.at);
+            assert!(!fits, "{}: {pod:?} was not requeued after {change:?}", self.at);
             self.count("left asleep");
             self.parked.push((pod, info, by));
         }

@@ -364,7 +364,7 @@ impl Walk<'_> {
         if list_type.is_some() && kind != "array" {
             errors.push(must_be("must be array if x-kubernetes-list-type is specified"));
         } else if self.how.options.atomic_sets && is_set_of_parts(schema) {
-            let items = schema.items().expect("a set of parts has items");
+            let items = schema.items().expect("a set with non-atomic items has an items schema");
             let key = if items.kind == "array" { "x-kubernetes-list-type" } else { "x-kubernetes-map-type" };
             let shown = items.list_type.as_deref().map(Value::from).unwrap_or_default();
             let why = "must be atomic as item of a list with x-kubernetes-list-type=set";

@@ -39,9 +39,9 @@ pub enum ProtobufError {
     Malformed(&'static str),
     #[error("proto: nested too deeply")]
     TooDeep,
-    #[error("field {field} can not be encoded")]
+    #[error("field {field} cannot be encoded")]
     Field { field: String },
-    #[error("the object can not be encoded: {0}")]
+    #[error("the object cannot be encoded: {0}")]
     Unfit(String),
 }
 

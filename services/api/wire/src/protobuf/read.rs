@@ -260,7 +260,7 @@ fn element(field: &FieldInfo, wire: &Field<'_>, depth: usize) -> Result<Option<V
                 return nested(raw, depth).map(Some);
             }
             serde_json::from_slice(raw)
-                .map_err(|_| ProtobufError::Malformed("embedded JSON can not be parsed"))?
+                .map_err(|_| ProtobufError::Malformed("embedded JSON cannot be parsed"))?
         }
         FieldKind::Strings => {
             let mut items = Vec::new();

@@ -269,7 +269,7 @@ fn assert_same(got: &Value, wanted: &Value, at: &str) {
 #[test]
 fn every_kind_is_what_upstream_reads_and_writes() {
     let Some(checkout) = std::env::var_os("ROADSTEAD_KUBERNETES") else {
-        eprintln!("SKIPPED: ROADSTEAD_KUBERNETES names no checkout of Kubernetes to compare with");
+        eprintln!("SKIPPED: set ROADSTEAD_KUBERNETES to a Kubernetes checkout to compare with upstream");
         return;
     };
     let folder = std::path::Path::new(&checkout).join("staging/src/k8s.io/api/testdata/HEAD");
@@ -288,17 +288,17 @@ fn every_kind_is_what_upstream_reads_and_writes() {
         match decode(&theirs, None) {
             Ok((_, read)) if read == object => {}
             Ok((_, read)) => {
-                wrong.push(format!("{gvk} is read otherwise: {}", difference("", &object, &read)))
+                wrong.push(format!("{gvk} decodes differently: {}", difference("", &object, &read)))
             }
-            Err(error) => wrong.push(format!("{gvk} is not read: {error}")),
+            Err(error) => wrong.push(format!("failed to decode {gvk}: {error}")),
         }
         // Fields may come in another order, so that what is written is judged by what it reads as.
         match encode(&gvk, &object).and_then(|ours| decode(&ours, None)) {
             Ok((_, again)) if again == object => {}
             Ok((_, again)) => {
-                wrong.push(format!("{gvk} is written otherwise: {}", difference("", &object, &again)));
+                wrong.push(format!("{gvk} encodes differently: {}", difference("", &object, &again)));
             }
-            Err(error) => wrong.push(format!("{gvk} is not written: {error}")),
+            Err(error) => wrong.push(format!("failed to encode {gvk}: {error}")),
         }
     }
     assert!(wrong.is_empty(), "{} of {seen}:\n{}", wrong.len(), wrong.join("\n"));

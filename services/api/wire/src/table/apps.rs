@@ -25,9 +25,9 @@ fn ready_of_wanted(row: &Row<'_>) -> Value {
 const DEPLOYMENTS: Printer = Printer {
     columns: &[
         NAME,
-        text("Ready", "Ready pods of those wanted."),
-        text("Up-to-date", "Pods of the newest template."),
-        text("Available", "Pods that have been ready long enough."),
+        text("Ready", "Number of ready pods out of the desired number."),
+        text("Up-to-date", "Number of pods that use the latest template."),
+        text("Available", "Number of pods that have been ready for at least minReadySeconds."),
         AGE,
         CONTAINERS,
         IMAGES,
@@ -51,9 +51,9 @@ const DEPLOYMENTS: Printer = Printer {
 const REPLICA_SETS: Printer = Printer {
     columns: &[
         NAME,
-        number("Desired", "Pods wanted."),
-        number("Current", "Pods there are."),
-        number("Ready", "Pods that are ready."),
+        number("Desired", "Desired number of pods."),
+        number("Current", "Current number of pods."),
+        number("Ready", "Number of ready pods."),
         AGE,
         CONTAINERS,
         IMAGES,
@@ -75,7 +75,13 @@ const REPLICA_SETS: Printer = Printer {
 };
 
 const STATEFUL_SETS: Printer = Printer {
-    columns: &[NAME, text("Ready", "Ready pods of those wanted."), AGE, CONTAINERS, IMAGES],
+    columns: &[
+        NAME,
+        text("Ready", "Number of ready pods out of the desired number."),
+        AGE,
+        CONTAINERS,
+        IMAGES,
+    ],
     cells: |row| {
         let (names, images) = row.containers(TEMPLATE);
         vec![row.name(), ready_of_wanted(row), row.age(), names, images]
@@ -85,12 +91,15 @@ const STATEFUL_SETS: Printer = Printer {
 const DAEMON_SETS: Printer = Printer {
     columns: &[
         NAME,
-        number("Desired", "Nodes that should run it."),
-        number("Current", "Nodes that run it."),
-        number("Ready", "Nodes where it is ready."),
-        number("Up-to-date", "Nodes with the newest template."),
-        number("Available", "Nodes where it has been ready long enough."),
-        text("Node Selector", "Labels a node needs."),
+        number("Desired", "Number of nodes that should run the daemon pod."),
+        number("Current", "Number of nodes that run the daemon pod."),
+        number("Ready", "Number of nodes on which the daemon pod is ready."),
+        number("Up-to-date", "Number of nodes whose daemon pod uses the latest template."),
+        number(
+            "Available",
+            "Number of nodes on which the daemon pod has been ready for at least minReadySeconds.",
+        ),
+        text("Node Selector", "Labels that a node must have to run the daemon pod."),
         AGE,
         CONTAINERS,
         IMAGES,
@@ -117,8 +126,8 @@ const DAEMON_SETS: Printer = Printer {
 const REVISIONS: Printer = Printer {
     columns: &[
         NAME,
-        text("Controller", "Whose history it belongs to."),
-        text("Revision", "Its number in that history."),
+        text("Controller", "The controller that owns this revision."),
+        text("Revision", "The revision number."),
         AGE,
     ],
     cells: |row| {

@@ -23,9 +23,9 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
 const JOBS: Printer = Printer {
     columns: &[
         NAME,
-        text("Status", "How the job is doing."),
-        text("Completions", "Pods that succeeded of those that must."),
-        text("Duration", "How long it took, or has been running."),
+        text("Status", "Status of the job."),
+        text("Completions", "Number of succeeded pods out of the required number."),
+        text("Duration", "Time that the job took, or has been running so far."),
         AGE,
         CONTAINERS,
         IMAGES,
@@ -70,11 +70,11 @@ fn job(row: &Row<'_>) -> Vec<Value> {
 const CRON_JOBS: Printer = Printer {
     columns: &[
         NAME,
-        text("Schedule", "When it runs."),
-        text("Timezone", "Whose clock that is."),
-        boolean("Suspend", "Whether it is paused."),
-        number("Active", "Jobs running now."),
-        text("Last Schedule", "How long ago it ran last."),
+        text("Schedule", "The schedule in cron format."),
+        text("Timezone", "The time zone of the schedule."),
+        boolean("Suspend", "Whether new runs are suspended."),
+        number("Active", "Number of running jobs."),
+        text("Last Schedule", "Time since the last job was scheduled."),
         AGE,
         CONTAINERS,
         IMAGES,
@@ -102,11 +102,11 @@ const CRON_JOBS: Printer = Printer {
 const AUTOSCALERS: Printer = Printer {
     columns: &[
         NAME,
-        text("Reference", "What it scales."),
-        text("Targets", "Measured and wanted."),
-        text("MinPods", "Fewest pods."),
-        text("MaxPods", "Most pods."),
-        text("Replicas", "Pods there are."),
+        text("Reference", "The object that is scaled."),
+        text("Targets", "Current and target values of the metrics."),
+        text("MinPods", "Minimum number of replicas."),
+        text("MaxPods", "Maximum number of replicas."),
+        text("Replicas", "Current number of replicas."),
         AGE,
     ],
     cells: |row| {
@@ -181,10 +181,10 @@ fn metric(spec: &Value, status: Option<&Value>) -> String {
 const PRIORITY_CLASSES: Printer = Printer {
     columns: &[
         NAME,
-        number("Value", "The priority."),
-        boolean("Global-Default", "Whether pods without a class get it."),
+        number("Value", "The priority of pods in this class."),
+        boolean("Global-Default", "Whether this class applies to pods that specify none."),
         AGE,
-        text("PreemptionPolicy", "Whether its pods push others out."),
+        text("PreemptionPolicy", "Whether pods in this class preempt lower-priority pods."),
     ],
     cells: |row| {
         vec![
@@ -219,9 +219,9 @@ const CLAIMS: Printer = Printer {
 const SLICES: Printer = Printer {
     columns: &[
         NAME,
-        text("Node", "Where the devices are."),
-        text("Driver", "Whose devices they are."),
-        text("Pool", "Which pool they belong to."),
+        text("Node", "The node that provides the devices."),
+        text("Driver", "The driver that manages the devices."),
+        text("Pool", "The pool that the devices belong to."),
         AGE,
     ],
     cells: |row| {

@@ -32,14 +32,17 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
 const PODS: Printer = Printer {
     columns: &[
         NAME,
-        text("Ready", "How many of the pod's containers are ready for traffic."),
-        text("Status", "What the pod's containers come to, taken together."),
-        text("Restarts", "How often containers were restarted, and when last."),
+        text("Ready", "Number of ready containers out of all containers in the pod."),
+        text("Status", "The aggregate status of the pod's containers."),
+        text("Restarts", "Number of container restarts, and the time since the last one."),
         AGE,
-        wide("IP", "First address of the pod."),
-        wide("Node", "Where it runs."),
-        wide("Nominated Node", "Where it will run once pods of lower priority have left."),
-        wide("Readiness Gates", "How many of the additional readiness conditions hold."),
+        wide("IP", "The primary IP address of the pod."),
+        wide("Node", "The node that the pod is assigned to."),
+        wide(
+            "Nominated Node",
+            "The node that the pod is expected to run on after lower-priority pods are preempted.",
+        ),
+        wide("Readiness Gates", "Number of readiness gates that are true, out of all gates."),
     ],
     cells: pod,
 };
@@ -198,15 +201,15 @@ fn end_of(ended: &Value) -> String {
 const NODES: Printer = Printer {
     columns: &[
         NAME,
-        text("Status", "Whether pods can run there."),
-        text("Roles", "What the node is for, by its labels."),
+        text("Status", "Whether the node is ready and schedulable."),
+        text("Roles", "The roles of the node, taken from its labels."),
         AGE,
-        text("Version", "Version of its kubelet."),
-        wide("Internal-IP", "Its address inside the cluster."),
-        wide("External-IP", "Its address outside."),
-        wide("OS-Image", "What it runs on."),
-        wide("Kernel-Version", "Its kernel and architecture."),
-        wide("Container-Runtime", "What runs its containers."),
+        text("Version", "The kubelet version."),
+        wide("Internal-IP", "The internal IP address of the node."),
+        wide("External-IP", "The external IP address of the node."),
+        wide("OS-Image", "The operating system image of the node."),
+        wide("Kernel-Version", "The kernel version and architecture."),
+        wide("Container-Runtime", "The container runtime and its version."),
     ],
     cells: node,
 };
@@ -257,10 +260,10 @@ fn node(row: &Row<'_>) -> Vec<Value> {
 const SERVICES: Printer = Printer {
     columns: &[
         NAME,
-        text("Type", "How the service is reached."),
-        text("Cluster-IP", "Its address inside the cluster."),
-        text("External-IP", "Its addresses outside."),
-        text("Port(s)", "Its ports, with the nodes' port behind a colon."),
+        text("Type", "How the service is exposed."),
+        text("Cluster-IP", "The IP address of the service inside the cluster."),
+        text("External-IP", "The external addresses of the service."),
+        text("Port(s)", "The ports of the service. A node port follows after a colon."),
         AGE,
         SELECTOR,
     ],
@@ -336,7 +339,7 @@ const ENDPOINTS: Printer = Printer {
 };
 
 const NAMESPACES: Printer = Printer {
-    columns: &[NAME, text("Status", "Whether it is in use or being deleted."), AGE],
+    columns: &[NAME, text("Status", "Whether the namespace is active or terminating."), AGE],
     cells: |row| vec![row.name(), row.str("status.phase").into(), row.age()],
 };
 
@@ -350,21 +353,21 @@ const CONFIG_MAPS: Printer = Printer {
 };
 
 const SECRETS: Printer = Printer {
-    columns: &[NAME, text("Type", "What it is used for."), text("Data", "Number of entries."), AGE],
+    columns: &[NAME, text("Type", "The type of the secret."), text("Data", "Number of entries."), AGE],
     cells: |row| vec![row.name(), row.str("type").into(), count(row.at("data")).into(), row.age()],
 };
 
 const EVENTS: Printer = Printer {
     columns: &[
-        text("Last Seen", "How long ago it happened last."),
-        text("Type", "Whether it is normal or a warning."),
-        text("Reason", "Why, in one word."),
-        text("Object", "What it is about."),
-        wide("Subobject", "Which part of the object."),
-        wide("Source", "Who says so."),
-        text("Message", "What happened."),
-        wide("First Seen", "How long ago it happened first."),
-        wide("Count", "How often it happened."),
+        text("Last Seen", "Time since the event last occurred."),
+        text("Type", "The type of the event: Normal or Warning."),
+        text("Reason", "A short, machine-readable reason for the event."),
+        text("Object", "The object that the event is about."),
+        wide("Subobject", "The part of the object that the event is about."),
+        wide("Source", "The component that reported the event."),
+        text("Message", "A human-readable description of the event."),
+        wide("First Seen", "Time since the event first occurred."),
+        wide("Count", "Number of times that the event occurred."),
         naming("Name", "Name of the event.", 1),
     ],
     cells: event,
@@ -427,14 +430,14 @@ fn phase<'a>(row: &'a Row<'_>) -> &'a str {
 const VOLUMES: Printer = Printer {
     columns: &[
         NAME,
-        text("Capacity", "Its size."),
-        text("Access Modes", "Who may mount it at once."),
-        text("Reclaim Policy", "What becomes of it when its claim goes."),
-        text("Status", "Whether it is claimed."),
-        text("Claim", "Which claim has it."),
-        text("StorageClass", "Class it belongs to."),
-        text("VolumeAttributesClass", "Class its attributes come from."),
-        text("Reason", "Why it is in that state."),
+        text("Capacity", "The storage capacity of the volume."),
+        text("Access Modes", "The ways in which the volume can be mounted."),
+        text("Reclaim Policy", "The action taken on the volume when its claim is deleted."),
+        text("Status", "The phase of the volume."),
+        text("Claim", "The claim that the volume is bound to."),
+        text("StorageClass", "The storage class of the volume."),
+        text("VolumeAttributesClass", "The VolumeAttributesClass of the volume."),
+        text("Reason", "The reason for the current phase."),
         AGE,
         wide("VolumeMode", "File system or block device."),
     ],
@@ -464,12 +467,12 @@ const VOLUMES: Printer = Printer {
 const CLAIMS: Printer = Printer {
     columns: &[
         NAME,
-        text("Status", "Whether it has a volume."),
-        text("Volume", "Which one."),
-        text("Capacity", "Size of the volume."),
-        text("Access Modes", "Who may mount it at once."),
-        text("StorageClass", "Class it asks for."),
-        text("VolumeAttributesClass", "Class its attributes come from."),
+        text("Status", "The phase of the claim."),
+        text("Volume", "The volume that the claim is bound to."),
+        text("Capacity", "The storage capacity of the bound volume."),
+        text("Access Modes", "The ways in which the bound volume can be mounted."),
+        text("StorageClass", "The requested storage class."),
+        text("VolumeAttributesClass", "The requested VolumeAttributesClass."),
         AGE,
         wide("VolumeMode", "File system or block device."),
     ],
@@ -498,7 +501,7 @@ const POD_TEMPLATES: Printer = Printer {
         NAME,
         text("Containers", "Names of the template's containers."),
         text("Images", "Images of the template's containers."),
-        text("Pod Labels", "Labels of pods made from it."),
+        text("Pod Labels", "Labels of the pods created from the template."),
     ],
     cells: |row| {
         let (names, images) = row.containers("template.spec.containers");
@@ -509,9 +512,9 @@ const POD_TEMPLATES: Printer = Printer {
 const CONTROLLERS: Printer = Printer {
     columns: &[
         NAME,
-        number("Desired", "Pods wanted."),
-        number("Current", "Pods there are."),
-        number("Ready", "Pods that are ready."),
+        number("Desired", "Desired number of pods."),
+        number("Current", "Current number of pods."),
+        number("Ready", "Number of ready pods."),
         AGE,
         CONTAINERS,
         IMAGES,
@@ -535,8 +538,8 @@ const CONTROLLERS: Printer = Printer {
 const QUOTAS: Printer = Printer {
     columns: &[
         NAME,
-        text("Request", "Used and allowed, for what is requested."),
-        text("Limit", "Used and allowed, for what is limited."),
+        text("Request", "Current usage and quota for resource requests."),
+        text("Limit", "Current usage and quota for resource limits."),
         AGE,
     ],
     cells: |row| {
@@ -558,8 +561,8 @@ const COMPONENTS: Printer = Printer {
     columns: &[
         NAME,
         text("Status", "Whether the component is healthy."),
-        text("Message", "What it says about itself."),
-        text("Error", "What went wrong when it was asked."),
+        text("Message", "The message from the component's health check."),
+        text("Error", "The error from the component's health check."),
     ],
     cells: |row| {
         let healthy = row.list("conditions").iter().find(|condition| condition["type"] == "Healthy");

@@ -30,7 +30,7 @@ impl CustomColumns {
     /// From `additionalPrinterColumns`; without any, there is the age. Fails with the path it cannot read.
     pub fn parse(definitions: &[Value]) -> Result<CustomColumns, String> {
         let age = [json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp",
-            "description": "How long ago the object was created."})];
+            "description": "Time since the object was created."})];
         let definitions = if definitions.is_empty() { &age } else { definitions };
         let mut parsed = CustomColumns { columns: vec![NAME], paths: Vec::new() };
         for definition in definitions {

@@ -21,10 +21,10 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
 const INGRESSES: Printer = Printer {
     columns: &[
         NAME,
-        text("Class", "Which class of controller serves it."),
-        text("Hosts", "Host names it answers."),
-        text("Address", "Where it is reached."),
-        text("Ports", "Ports it opens."),
+        text("Class", "The IngressClass of the ingress."),
+        text("Hosts", "The host names that the rules match."),
+        text("Address", "The addresses of the load balancer."),
+        text("Ports", "The ports that the ingress exposes."),
         AGE,
     ],
     cells: |row| {
@@ -59,8 +59,8 @@ const INGRESSES: Printer = Printer {
 const INGRESS_CLASSES: Printer = Printer {
     columns: &[
         NAME,
-        text("Controller", "Who serves ingresses of this class."),
-        text("Parameters", "Where its settings are."),
+        text("Controller", "The controller that handles ingresses of this class."),
+        text("Parameters", "The object that holds the configuration of the class."),
         AGE,
     ],
     cells: |row| {
@@ -79,12 +79,12 @@ const INGRESS_CLASSES: Printer = Printer {
 };
 
 const POLICIES: Printer = Printer {
-    columns: &[NAME, text("Pod-Selector", "Which pods it is about."), AGE],
+    columns: &[NAME, text("Pod-Selector", "The pods that the policy applies to."), AGE],
     cells: |row| vec![row.name(), selector_or_none(row.at("spec.podSelector")).into(), row.age()],
 };
 
 const CIDRS: Printer = Printer {
-    columns: &[NAME, text("CIDRs", "Ranges services get addresses from."), AGE],
+    columns: &[NAME, text("CIDRs", "The ranges from which service IP addresses are allocated."), AGE],
     cells: |row| {
         let cidrs: Vec<&str> = row.list("spec.cidrs").iter().filter_map(Value::as_str).collect();
         vec![row.name(), cidrs.join(",").into(), row.age()]
@@ -92,7 +92,7 @@ const CIDRS: Printer = Printer {
 };
 
 const ADDRESSES: Printer = Printer {
-    columns: &[NAME, text("ParentRef", "What the address was given to.")],
+    columns: &[NAME, text("ParentRef", "The object that the address is allocated to.")],
     cells: |row| {
         let of = |key: &str| str_at(row.at("spec.parentRef"), key).to_owned();
         let mut parent = match of("group") {
@@ -112,9 +112,9 @@ const ADDRESSES: Printer = Printer {
 const SLICES: Printer = Printer {
     columns: &[
         NAME,
-        text("AddressType", "What kind of addresses it lists."),
-        text("Ports", "Ports behind those addresses."),
-        text("Endpoints", "The addresses."),
+        text("AddressType", "The type of the addresses in the slice."),
+        text("Ports", "The ports that each endpoint exposes."),
+        text("Endpoints", "The addresses of the endpoints."),
         AGE,
     ],
     cells: |row| {

@@ -26,9 +26,9 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
 const BUDGETS: Printer = Printer {
     columns: &[
         NAME,
-        text("Min Available", "Pods that must stay."),
-        text("Max Unavailable", "Pods that may be away."),
-        number("Allowed Disruptions", "Pods that may be evicted now."),
+        text("Min Available", "Minimum number of pods that must be available."),
+        text("Max Unavailable", "Maximum number of pods that may be unavailable."),
+        number("Allowed Disruptions", "Number of pods that may be evicted now."),
         AGE,
     ],
     cells: |row| {
@@ -49,11 +49,11 @@ const BUDGETS: Printer = Printer {
 const BINDINGS: Printer = Printer {
     columns: &[
         NAME,
-        text("Role", "The role it grants."),
+        text("Role", "The role that the binding grants."),
         AGE,
-        wide("Users", "Users it grants that to."),
-        wide("Groups", "Groups it grants that to."),
-        wide("ServiceAccounts", "Service accounts it grants that to."),
+        wide("Users", "The users in the binding."),
+        wide("Groups", "The groups in the binding."),
+        wide("ServiceAccounts", "The service accounts in the binding."),
     ],
     cells: |row| {
         let of = |kind: &str| -> Value {
@@ -79,10 +79,10 @@ const REQUESTS: Printer = Printer {
     columns: &[
         NAME,
         AGE,
-        text("SignerName", "Who is asked to sign."),
-        text("Requestor", "Who asks."),
-        text("RequestedDuration", "For how long."),
-        text("Condition", "What became of it."),
+        text("SignerName", "The requested signer."),
+        text("Requestor", "The user who created the request."),
+        text("RequestedDuration", "The requested validity period of the certificate."),
+        text("Condition", "The approval and issuance status of the request."),
     ],
     cells: |row| {
         let has = |typ: &str| row.condition(typ).is_some();
@@ -111,17 +111,17 @@ const REQUESTS: Printer = Printer {
 };
 
 const LEASES: Printer = Printer {
-    columns: &[NAME, text("Holder", "Who holds it."), AGE],
+    columns: &[NAME, text("Holder", "The identity of the lease holder."), AGE],
     cells: |row| vec![row.name(), row.str("spec.holderIdentity").into(), row.age()],
 };
 
 const RUNTIME_CLASSES: Printer = Printer {
-    columns: &[NAME, text("Handler", "What the runtime calls it."), AGE],
+    columns: &[NAME, text("Handler", "The name of the handler in the container runtime."), AGE],
     cells: |row| vec![row.name(), row.str("handler").into(), row.age()],
 };
 
 const WEBHOOKS: Printer = Printer {
-    columns: &[NAME, number("Webhooks", "Number of webhooks in it."), AGE],
+    columns: &[NAME, number("Webhooks", "Number of webhooks in the configuration."), AGE],
     cells: |row| vec![row.name(), row.list("webhooks").len().into(), row.age()],
 };
 
@@ -137,8 +137,8 @@ fn param_kind(row: &Row<'_>) -> Value {
 const VALIDATING: Printer = Printer {
     columns: &[
         NAME,
-        number("Validations", "Number of rules in it."),
-        text("ParamKind", "Kind of its parameters."),
+        number("Validations", "Number of validations in the policy."),
+        text("ParamKind", "The kind of the policy's parameters."),
         AGE,
     ],
     cells: |row| vec![row.name(), row.list("spec.validations").len().into(), param_kind(row), row.age()],
@@ -147,8 +147,8 @@ const VALIDATING: Printer = Printer {
 const MUTATING: Printer = Printer {
     columns: &[
         NAME,
-        number("Mutations", "Number of changes in it."),
-        text("ParamKind", "Kind of its parameters."),
+        number("Mutations", "Number of mutations in the policy."),
+        text("ParamKind", "The kind of the policy's parameters."),
         AGE,
     ],
     cells: |row| vec![row.name(), row.list("spec.mutations").len().into(), param_kind(row), row.age()],
@@ -157,8 +157,8 @@ const MUTATING: Printer = Printer {
 const POLICY_BINDINGS: Printer = Printer {
     columns: &[
         NAME,
-        text("PolicyName", "The policy it puts in force."),
-        text("ParamRef", "Parameters the policy gets."),
+        text("PolicyName", "The policy that the binding applies."),
+        text("ParamRef", "The parameters passed to the policy."),
         AGE,
     ],
     cells: |row| {
@@ -175,8 +175,8 @@ const POLICY_BINDINGS: Printer = Printer {
 const API_SERVICES: Printer = Printer {
     columns: &[
         NAME,
-        text("Service", "Who serves the group and version."),
-        text("Available", "Whether it can be reached."),
+        text("Service", "The service that serves the group and version."),
+        text("Available", "Whether the service is reachable."),
         AGE,
     ],
     cells: |row| {
@@ -200,11 +200,11 @@ const API_SERVICES: Printer = Printer {
 const FLOW_SCHEMAS: Printer = Printer {
     columns: &[
         NAME,
-        text("PriorityLevel", "The level its requests get."),
-        text("MatchingPrecedence", "Lower ones are looked at first."),
-        text("DistinguisherMethod", "How flows are told apart."),
+        text("PriorityLevel", "The priority level for matching requests."),
+        text("MatchingPrecedence", "Flow schemas with a lower value are matched first."),
+        text("DistinguisherMethod", "How requests are divided into flows."),
         AGE,
-        text("MissingPL", "Whether that level is missing."),
+        text("MissingPL", "Whether the referenced priority level is missing."),
     ],
     cells: |row| {
         let method = match row.at("spec.distinguisherMethod") {
@@ -226,10 +226,10 @@ const PRIORITY_LEVELS: Printer = Printer {
     columns: &[
         NAME,
         text("Type", "Whether requests are limited."),
-        text("NominalConcurrencyShares", "Its share of the seats."),
+        text("NominalConcurrencyShares", "This level's share of the server's concurrency limit."),
         text("Queues", "Number of queues."),
-        text("HandSize", "Queues a flow may use."),
-        text("QueueLengthLimit", "Requests a queue holds."),
+        text("HandSize", "Number of queues that one flow may use."),
+        text("QueueLengthLimit", "Maximum number of requests in one queue."),
         AGE,
     ],
     cells: |row| {

@@ -19,10 +19,10 @@ pub(super) fn printer(plural: &str) -> Option<&'static Printer> {
 const CLASSES: Printer = Printer {
     columns: &[
         NAME,
-        text("Provisioner", "Who makes its volumes."),
-        text("ReclaimPolicy", "What becomes of a volume when its claim goes."),
-        text("VolumeBindingMode", "When volumes are made."),
-        text("AllowVolumeExpansion", "Whether volumes can grow."),
+        text("Provisioner", "The provisioner that creates the volumes."),
+        text("ReclaimPolicy", "The action taken on a volume when its claim is deleted."),
+        text("VolumeBindingMode", "When volumes are provisioned and bound."),
+        text("AllowVolumeExpansion", "Whether volumes can be expanded."),
         AGE,
     ],
     cells: |row| {
@@ -48,17 +48,17 @@ const CLASSES: Printer = Printer {
 };
 
 const ATTRIBUTES: Printer = Printer {
-    columns: &[NAME, text("DriverName", "Whose volumes it is for."), AGE],
+    columns: &[NAME, text("DriverName", "The CSI driver that the class applies to."), AGE],
     cells: |row| vec![row.name(), row.str("driverName").into(), row.age()],
 };
 
 const ATTACHMENTS: Printer = Printer {
     columns: &[
         NAME,
-        naming("Attacher", "Who attaches it.", 0),
-        text("PV", "Which volume."),
-        text("Node", "To which node."),
-        boolean("Attached", "Whether it is done."),
+        naming("Attacher", "The driver that attaches the volume.", 0),
+        text("PV", "The persistent volume to attach."),
+        text("Node", "The node to attach the volume to."),
+        boolean("Attached", "Whether the volume is attached."),
         AGE,
     ],
     cells: |row| {
@@ -82,11 +82,11 @@ const DRIVERS: Printer = Printer {
     columns: &[
         NAME,
         boolean("AttachRequired", "Whether volumes are attached before they are mounted."),
-        boolean("PodInfoOnMount", "Whether the driver is told about the pod."),
-        boolean("StorageCapacity", "Whether capacity is looked at when scheduling."),
-        text("TokenRequests", "Audiences of the tokens it gets."),
-        boolean("RequiresRepublish", "Whether it is called again and again."),
-        text("Modes", "How long its volumes live."),
+        boolean("PodInfoOnMount", "Whether the driver receives pod information on mount."),
+        boolean("StorageCapacity", "Whether the scheduler considers storage capacity."),
+        text("TokenRequests", "Audiences of the service account tokens that the driver receives."),
+        boolean("RequiresRepublish", "Whether NodePublishVolume is called periodically."),
+        text("Modes", "The volume lifecycle modes that the driver supports."),
         AGE,
     ],
     cells: |row| {

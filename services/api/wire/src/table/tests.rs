@@ -547,7 +547,7 @@ fn every_resource_has_as_many_cells_as_columns() {
     for info in kinds().resources() {
         let cells = cells(info, &object(json!({"metadata": {}})), NOW.parse().expect("a time"));
         assert_eq!(cells.len(), columns(info).len(), "{}", info.gvr);
-        assert!(cells.contains(&"x".into()), "{}: nothing names the object", info.gvr);
+        assert!(cells.contains(&"x".into()), "{}: no cell contains the object's name", info.gvr);
     }
 }
 

@@ -71,7 +71,7 @@ impl Provider {
         let stdout = running.0.stdout.take().context("no output")?;
         let mut line = String::new();
         BufReader::new(stdout).read_line(&mut line)?;
-        ensure!(line.starts_with("provider aws ready on "), "it said {line:?} instead");
+        ensure!(line.starts_with("provider aws ready on "), "unexpected first line of output: {line:?}");
         Ok(running)
     }
 }
@@ -86,7 +86,7 @@ struct Story<'a> {
 
 impl Story<'_> {
     async fn all(&self) -> Result<()> {
-        self.what_is_no_provider_is_refused().context("bad words")?;
+        self.what_is_no_provider_is_refused().context("invalid arguments")?;
         self.a_cluster_names_its_provider().context("cluster")?;
         self.a_provider_that_is_not_there_is_said().await.context("provider not there")?;
         let provider = self.provider.start()?;
@@ -104,10 +104,10 @@ impl Story<'_> {
 
     fn what_is_no_provider_is_refused(&self) -> Result<()> {
         for (given, wanted) in [
-            (&["--cloud", "local=127.0.0.1:1"][..], "local is the provider of this machine"),
+            (&["--cloud", "local=127.0.0.1:1"][..], "the name local is used by the local provider"),
             (&["--cloud", "a=127.0.0.1:1", "--cloud", "a=127.0.0.1:2"], "there are two providers named a"),
             (&["--cloud", "a=127.0.0.1:1", "--cloud", "b=127.0.0.1:1"], "a and b are both at 127.0.0.1:1"),
-            (&["--cloud", "A=127.0.0.1:1"], "the name \"A\" is not"),
+            (&["--cloud", "A=127.0.0.1:1"], "the name \"A\" must be"),
             (&["--cloud", "a=there:1"], "\"there:1\" is not IP:PORT"),
         ] {
             let output =
@@ -135,7 +135,7 @@ impl Story<'_> {
         let said = self.fleet.said.join("\n");
         let identity = self.provider.config.with_file_name("identity.json");
         for wanted in
-            [format!("provider aws is looked for at {}", self.address), identity.display().to_string()]
+            [format!("provider aws is expected at {}", self.address), identity.display().to_string()]
         {
             ensure!(said.contains(&wanted), "{wanted} is not in {said}");
         }
@@ -149,7 +149,7 @@ impl Story<'_> {
             "2",
             "--wait=false",
         ])?;
-        let pool = self.until_pool("it says why", |pool| {
+        let pool = self.until_pool("the pool reports the cause", |pool| {
             pool["message"].as_str().is_some_and(|why| why.contains("the provider is not available"))
         });
         let pool = pool.await?;
@@ -206,11 +206,11 @@ impl Story<'_> {
         self.until_offered("t3.medium").await?;
         let create = ["nodepool", "create", "x", "--cluster", "blue", "--size", "1"];
         for (more, wanted) in [
-            (["--provider", "gcp"], "/provider: \"gcp\" is not there; there is: local, aws"),
+            (["--provider", "gcp"], "/provider: unknown cloud provider \"gcp\"; available: local, aws"),
             (["--machine-type", "small"], "/machine_type: \"small\" is not offered by aws"),
         ] {
             let said = match self.roadstead(&[&create[..], &more[..]].concat()) {
-                Ok(said) => bail!("{more:?} went well: {said}"),
+                Ok(said) => bail!("{more:?} unexpectedly succeeded: {said}"),
                 Err(error) => error.to_string(),
             };
             ensure!(said.contains(wanted), "{said}");
@@ -237,7 +237,7 @@ impl Story<'_> {
         self.resize(3)?;
         self.held().await?;
         drop(provider);
-        ensure!(self.moto.alive().await.len() == 3, "moto has done it");
+        ensure!(self.moto.alive().await.len() == 3, "moto has created the instance");
         self.moto.heal();
         let provider = self.provider.start()?;
         let pool = self.until_running(3).await?;
@@ -262,7 +262,7 @@ impl Story<'_> {
         self.kubectl.ok("create service loadbalancer api --tcp=443:8443")?;
         self.held().await?;
         drop(provider);
-        ensure!(self.moto.balancers().await.len() == 2, "moto has done it");
+        ensure!(self.moto.balancers().await.len() == 2, "moto has created the load balancer");
         self.moto.heal();
         let provider = self.provider.start()?;
         self.hostname("api")?;
@@ -277,13 +277,13 @@ impl Story<'_> {
     }
 
     async fn a_machine_that_does_not_join_is_said(&self) -> Result<()> {
-        let pool = self.until_pool("it says that the machine has not joined", |pool| {
-            pool["message"].as_str().is_some_and(|why| why.contains("it runs and has not joined"))
+        let pool = self.until_pool("the pool reports that the machine has not joined", |pool| {
+            pool["message"].as_str().is_some_and(|why| why.contains("is running but has not joined"))
         });
         let pool = pool.await?;
         ensure!(pool["state"] == "provisioning" && pool["ready"] == 0, "{pool}");
         let shown = self.roadstead(&["nodepool", "get", "workers", "--cluster", "blue"])?;
-        ensure!(shown.contains("0/1") && shown.contains("it runs and has not joined"), "{shown}");
+        ensure!(shown.contains("0/1") && shown.contains("is running but has not joined"), "{shown}");
         Ok(())
     }
 
@@ -331,7 +331,7 @@ impl Story<'_> {
     }
 
     async fn held(&self) -> Result<()> {
-        tokio::time::timeout(PATIENCE, self.moto.held()).await.context("nobody asked moto")
+        tokio::time::timeout(PATIENCE, self.moto.held()).await.context("moto received no request")
     }
 
     /// The pool's machines and the account's instances are the same ones.

@@ -122,10 +122,10 @@ impl Moto {
         while std::net::TcpStream::connect(moto).is_err() {
             if let Some(status) = this.server.try_wait()? {
                 let log = std::fs::read_to_string(this.folder.path().join("log"))?;
-                return Err(format!("moto ended with {status}: {log}").into());
+                return Err(format!("moto exited with {status}: {log}").into());
             }
             if Instant::now() > deadline {
-                return Err("moto does not listen".into());
+                return Err("timed out waiting for moto to listen".into());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -117,7 +117,7 @@ impl Proxy {
         let ranges = spec.source_ranges.iter().map(|range| range.parse().map_err(|_| range));
         let source_ranges = ranges
             .collect::<Result<Vec<Subnet>, _>>()
-            .map_err(|range| format!("{range:?} is not a range of addresses"))?;
+            .map_err(|range| format!("{range:?} is not a valid CIDR"))?;
         self.shared.routing.store(Arc::new(Routing {
             targets: spec.targets.iter().map(backend).collect(),
             source_ranges,
@@ -143,7 +143,7 @@ impl Proxy {
             let at = SocketAddr::new(address, listener.port);
             match self.listen(at, listener.protocol, listener.node_port).await {
                 Ok(listening) => drop(self.listening.insert(key, listening)),
-                Err(error) => problems.push(format!("cannot listen on {at}: {error}")),
+                Err(error) => problems.push(format!("failed to listen on {at}: {error}")),
             }
         }
         if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }

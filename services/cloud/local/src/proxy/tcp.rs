@@ -25,7 +25,7 @@ pub(super) async fn run(listener: TcpListener, node_port: Arc<AtomicU16>, shared
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, most likely; accepting in a tight loop would not help.
-                tracing::warn!(%error, "a balancer's accept failed");
+                tracing::warn!(%error, "failed to accept a load balancer connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -39,7 +39,7 @@ pub(super) async fn run(listener: TcpListener, node_port: Arc<AtomicU16>, shared
         tasks.spawn(async move {
             let _slot = slot;
             if let Err(error) = carry(stream, port, &shared).await {
-                tracing::debug!(%peer, %error, "a balanced connection ended");
+                tracing::debug!(%peer, %error, "failed to forward a connection");
             }
         });
     }
@@ -57,7 +57,10 @@ async fn carry(mut client: TcpStream, port: u16, shared: &Shared) -> std::io::Re
                 return tokio::io::copy_bidirectional(&mut client, &mut target).await.map(drop);
             }
             Ok(Err(error)) => failure = error,
-            Err(_) => failure = std::io::Error::new(std::io::ErrorKind::TimedOut, "no answer"),
+            Err(_) => {
+                failure =
+                    std::io::Error::new(std::io::ErrorKind::TimedOut, "timed out connecting to the target")
+            }
         }
     }
     Err(failure)

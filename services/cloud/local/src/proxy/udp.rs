@@ -36,7 +36,7 @@ pub(super) async fn run(socket: UdpSocket, node_port: Arc<AtomicU16>, shared: Ar
             // Told of an earlier answer that a client did not want; nothing is wrong with the socket.
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => continue,
             Err(error) => {
-                tracing::warn!(%error, "a balancer's receive failed");
+                tracing::warn!(%error, "failed to receive a load balancer datagram");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -59,7 +59,7 @@ pub(super) async fn run(socket: UdpSocket, node_port: Arc<AtomicU16>, shared: Ar
                 let to_target = match open(target).await {
                     Ok(opened) => Arc::new(opened),
                     Err(error) => {
-                        tracing::debug!(%target, %error, "no socket to a target");
+                        tracing::debug!(%target, %error, "failed to open a socket to the target");
                         continue;
                     }
                 };

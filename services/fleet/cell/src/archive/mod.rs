@@ -84,7 +84,7 @@ impl ArchiveConfig {
 /// Why something was not done with an archive. Messages are fit for the tenant.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
-    #[error("this fleet keeps no archive")]
+    #[error("backups are not enabled in this fleet")]
     Disabled,
     #[error(transparent)]
     Archive(#[from] ArchiveError),
@@ -92,19 +92,19 @@ pub(crate) enum RestoreError {
     Undelete(#[from] UndeleteError),
     #[error("{0} is in the future")]
     Future(Point),
-    #[error("what would be restored does not fit into the cluster's quota")]
+    #[error("the restored state would exceed the cluster's storage quota")]
     OverQuota,
-    #[error("that state is larger than the quota of a new cluster; only the provider can fork it")]
+    #[error("the state exceeds the storage quota of a new cluster; only the operator can fork it")]
     TooLargeToFork,
-    #[error("an earlier restore of the cluster is not finished")]
+    #[error("an earlier restore of this cluster has not finished")]
     Unfinished,
     #[error("the cluster is hibernated; wake it first")]
     Hibernated,
-    #[error("another replica leads the cluster")]
+    #[error("this replica is not the cluster's leader")]
     NotLeader,
     #[error(transparent)]
     Store(#[from] WriteError),
-    #[error("the cluster's cell was interrupted")]
+    #[error("the operation was interrupted on the cluster's cell")]
     Interrupted,
 }
 
@@ -198,7 +198,7 @@ impl Archiver {
         if self.is_behind(hosted)
             && !matches!(timeout(STOP_PATIENCE, self.flush_once(hosted)).await, Ok(Ok(())))
         {
-            tracing::warn!(tenant = %hosted.id(), "closed with changes that are not archived");
+            tracing::warn!(tenant = %hosted.id(), "failed to back up the latest changes before closing the cluster");
         }
     }
 
@@ -220,7 +220,11 @@ impl Archiver {
                 tokio::time::sleep(ROUND).await;
                 outcome = self.call(&self.flushes, rewrap).await;
             }
-            problems.extend(outcome.err().map(|error| format!("the archive of cluster {id}: {error}")));
+            problems.extend(
+                outcome
+                    .err()
+                    .map(|error| format!("failed to rewrap the backup key of cluster {id}: {error}")),
+            );
         }
         problems
     }
@@ -329,7 +333,7 @@ async fn give_up_restores(shared: &Shared) {
         let led: Vec<_> = shared.clusters.read().values().filter(|hosted| leads(hosted)).cloned().collect();
         for hosted in led {
             if let Err(error) = restore::resume(&shared.archiver, &hosted).await {
-                tracing::warn!(tenant = %hosted.id(), %error, "a restore cannot be finished");
+                tracing::warn!(tenant = %hosted.id(), %error, "failed to finish restore");
             }
         }
     }
@@ -363,11 +367,11 @@ async fn tend(archiver: Arc<Archiver>, hosted: Arc<Hosted>) {
     let outcome = archiver.flush(&hosted).await.and(resumed);
     let mut pace = hosted.archiving.pace.lock();
     match &outcome {
-        Ok(()) if pace.failing => tracing::info!(tenant = %hosted.id(), "the archive has caught up"),
+        Ok(()) if pace.failing => tracing::info!(tenant = %hosted.id(), "backup has caught up"),
         Ok(()) | Err(RestoreError::Interrupted) => {}
         Err(_) if pace.failing => hosted.archiving.backlog.release(),
         Err(error) => {
-            tracing::error!(tenant = %hosted.id(), error = error as &dyn Error, "the archive is behind; trying again");
+            tracing::error!(tenant = %hosted.id(), error = error as &dyn Error, "failed to back up cluster; retrying");
         }
     }
     (pace.busy, pace.failing) = (false, outcome.is_err());
@@ -383,7 +387,7 @@ async fn prune(shared: Arc<Shared>) {
             if let Err(error) =
                 archiver.call(&archiver.flushes, move |archive| archive.prune(id, now_ms)).await
             {
-                tracing::warn!(tenant = %id, error = &error as &dyn Error, "the archive was not pruned");
+                tracing::warn!(tenant = %id, error = &error as &dyn Error, "failed to prune backup");
             }
         }
     }

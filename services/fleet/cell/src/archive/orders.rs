@@ -56,10 +56,10 @@ pub(crate) async fn restore(
     hosted: Arc<Hosted>,
     request: RestoreClusterRequest,
 ) -> Result<RestoreClusterResponse, Status> {
-    let kind = match request.action.ok_or_else(|| Status::invalid_argument("no action"))? {
+    let kind = match request.action.ok_or_else(|| Status::invalid_argument("action is required"))? {
         Action::InPlace(action) => Kind::Restore { with_rbac: action.with_rbac },
         Action::ForkOf(id) => Kind::Fork {
-            source: id.parse().map_err(|_| Status::invalid_argument("no source"))?,
+            source: id.parse().map_err(|_| Status::invalid_argument("invalid source cluster ID"))?,
             may_raise_quota: request.may_raise_quota,
         },
         Action::Undelete(object) => {
@@ -116,7 +116,7 @@ impl From<RestoreError> for Status {
             error if error.is_transient() => Code::Aborted,
             _ => Code::OutOfRange,
         };
-        tracing::warn!(error = &error as &dyn Error, "an order about an archive was not carried out");
+        tracing::warn!(error = &error as &dyn Error, "failed to handle backup request");
         Status::new(code, error.to_string())
     }
 }

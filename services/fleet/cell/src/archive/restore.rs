@@ -212,7 +212,7 @@ pub(super) async fn resume(archiver: &Archiver, hosted: &Hosted) -> Result<(), R
     {
         let (_, since) = stuck.get_or_insert((request, Instant::now()));
         if since.elapsed() >= GIVE_UP_AFTER {
-            tracing::error!(tenant = %hosted.id(), %error, "a restore is given up half done");
+            tracing::error!(tenant = %hosted.id(), %error, "failed to finish restore; abandoning it with a partial state");
             give_up(hosted.group(), term, archiver.clock.now()).await?;
         }
     }
@@ -383,7 +383,10 @@ async fn write(
         }
         let is_last = rest.as_slice().is_empty();
         let (key, other): (&Key, &Key) = if is_last { (&FINISHED, &PENDING) } else { (&PENDING, &FINISHED) };
-        ops.extend([put(key, serde_json::to_vec(&next).expect("texts and numbers are JSON")), delete(other)]);
+        ops.extend([
+            put(key, serde_json::to_vec(&next).expect("a restore job serializes to JSON")),
+            delete(other),
+        ]);
         if is_last && matches!(job.kind, Kind::Restore { .. }) {
             ops.push(delete(&INCOMPLETE));
         }

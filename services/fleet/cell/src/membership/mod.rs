@@ -65,12 +65,12 @@ pub(crate) async fn replica(cell: &Shared, assignment: &Assignment) -> Result<Gr
     };
     // Half of the log would let in whom the other half has locked out.
     if !group.membership().votes && group.read_index().await.is_err() {
-        return Err(HostError::Joining("it has not caught up".to_owned()));
+        return Err(HostError::Joining("the replica has not caught up".to_owned()));
     }
     // The damage is reported until the cluster can stand another loss.
     let members = group.membership();
     if members.voters.iter().filter(|one| **one == cell.id).count() > usize::from(members.votes) {
-        return Err(HostError::Joining("it has not taken the lost one's place".to_owned()));
+        return Err(HostError::Joining("the replica has not replaced the lost voter yet".to_owned()));
     }
     Ok(group)
 }
@@ -130,7 +130,7 @@ async fn repair_one(cell: &Shared, id: TenantId, round: u64) {
         _ => Ok(()),
     };
     if let Err(error) = outcome {
-        tracing::debug!(tenant = %id, error = error.in_full(), "the replica is not rebuilt yet");
+        tracing::debug!(tenant = %id, error = error.in_full(), "failed to rebuild replica; will retry");
     }
 }
 

@@ -150,7 +150,7 @@ pub(super) async fn run(link: Arc<Link>, peers: Arc<Peers>) {
         link.broke(&ended);
         // Once for each reason: a cell that is down for an hour is one line.
         if said != ended {
-            tracing::info!(cell = %link.cell, %at, reason = %ended, "no connection to another cell");
+            tracing::info!(cell = %link.cell, %at, reason = %ended, "failed to connect to peer cell");
             said = ended;
         }
         let moved = address.changed();
@@ -179,25 +179,27 @@ async fn session(link: &Arc<Link>, peers: &Arc<Peers>, at: SocketAddr) -> Result
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let (frames, outbound) = mpsc::channel(FRAMES);
     let first = PeerFrame { hello: Some(peers.hello()), ..PeerFrame::default() };
-    frames.try_send(first).map_err(|_| "no room for the first frame".to_owned())?;
+    frames.try_send(first).map_err(|_| "failed to queue the first frame".to_owned())?;
     let opening = client.exchange(ReceiverStream::new(outbound));
-    let opened = tokio::time::timeout(SILENCE * 2, opening).await.map_err(|_| "it does not answer")?;
+    let opened =
+        tokio::time::timeout(SILENCE * 2, opening).await.map_err(|_| "timed out opening the stream")?;
     let mut inbound = opened.map_err(|status| root_cause(&status))?.into_inner();
     let hello = tokio::time::timeout(SILENCE * 2, inbound.message()).await;
-    let hello = hello.map_err(|_| "it says nothing")?.map_err(|status| root_cause(&status))?;
-    let hello = hello.and_then(|frame| frame.hello).ok_or("it does not introduce itself")?;
+    let hello =
+        hello.map_err(|_| "timed out waiting for the peer's Hello")?.map_err(|status| root_cause(&status))?;
+    let hello = hello.and_then(|frame| frame.hello).ok_or("the peer's first frame is not a Hello")?;
     if hello.cell_id != link.cell.to_string() {
-        return Err(format!("it is cell {}", hello.cell_id));
+        return Err(format!("the address belongs to another cell: {}", hello.cell_id));
     }
     let (calls, queue) = mpsc::channel(QUEUE);
     let heard = Arc::new(Mutex::new(Instant::now()));
     let session = Session { boot: hello.boot, heard: heard.clone(), calls, client };
     *link.session.write() = Some(session);
-    tracing::debug!(cell = %link.cell, %at, "connected to another cell");
+    tracing::debug!(cell = %link.cell, %at, "connected to peer cell");
     tokio::select! {
         reason = send(link, peers, queue, frames) => Err(reason),
         reason = receive(link, inbound, &heard) => Err(reason),
-        () = silence(&heard) => Err("it fell silent".to_owned()),
+        () = silence(&heard) => Err("heartbeat timed out".to_owned()),
     }
 }
 
@@ -274,8 +276,8 @@ async fn receive(link: &Link, mut inbound: Streaming<PeerFrame>, heard: &Mutex<I
                     }
                 }
             }
-            Ok(None) => return "it said goodbye".to_owned(),
-            Err(status) => return format!("the connection broke: {}", root_cause(&status)),
+            Ok(None) => return "the peer closed the connection".to_owned(),
+            Err(status) => return format!("the connection failed: {}", root_cause(&status)),
         }
     }
 }
@@ -335,7 +337,7 @@ mod tests {
 
             let (mut sizes, deadline) = (Vec::new(), Instant::now() + SILENCE);
             while sizes.iter().sum::<usize>() < GROUPS {
-                assert!(Instant::now() < deadline, "some who waited were dropped");
+                assert!(Instant::now() < deadline, "some waiting calls were dropped");
                 sizes.push(frames.recv().await.unwrap().calls.len());
             }
             assert_eq!(sizes.into_iter().max(), Some(in_a_frame));

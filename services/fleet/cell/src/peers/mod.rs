@@ -355,6 +355,6 @@ mod tests {
             }
         }
         assert!(frames.len() > 1 && frames.iter().sum::<usize>() == 10, "{frames:?}");
-        assert_eq!(peers.news(cell, &mut told), (Vec::new(), false), "all is said");
+        assert_eq!(peers.news(cell, &mut told), (Vec::new(), false), "no updates remain");
     }
 }

@@ -37,7 +37,8 @@ pub(crate) async fn open(
 ) -> io::Result<DuplexStream> {
     let gone = |why: String| io::Error::new(io::ErrorKind::NotConnected, format!("node {node}: {why}"));
     let client = peers.link_to(cell).and_then(|link| link.client());
-    let mut client = client.ok_or_else(|| gone("the cell that holds its tunnel is away".to_owned()))?;
+    let mut client =
+        client.ok_or_else(|| gone("the cell that holds its tunnel is unreachable".to_owned()))?;
     let (chunks, outbound) = mpsc::channel(CHUNKS);
     let asked = RelayOpen {
         cluster_id: Bytes::copy_from_slice(cluster.as_uuid().as_bytes()),
@@ -51,8 +52,9 @@ pub(crate) async fn open(
         let first = inbound.message().await?;
         Ok::<_, Status>((first, inbound))
     };
-    let late =
-        |_| io::Error::new(io::ErrorKind::TimedOut, format!("node {node}: cell {cell} does not answer"));
+    let late = |_| {
+        io::Error::new(io::ErrorKind::TimedOut, format!("node {node}: timed out waiting for cell {cell}"))
+    };
     let answered = tokio::time::timeout(OPEN_PATIENCE, asking).await.map_err(late)?;
     let (first, inbound) = answered.map_err(|status| gone(status.message().to_owned()))?;
     match first.and_then(|chunk| chunk.message) {
@@ -60,7 +62,7 @@ pub(crate) async fn open(
         Some(Message::Opened(opened)) => {
             return Err(io::Error::new(io_kind(opened.kind()), opened.refused));
         }
-        _ => return Err(gone("the cell that holds its tunnel answers something else".to_owned())),
+        _ => return Err(gone("unexpected response from the cell that holds its tunnel".to_owned())),
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
     // Ends with the streams it reads from.
@@ -75,13 +77,16 @@ pub(super) async fn serve(
     mut inbound: Streaming<RelayChunk>,
 ) -> Result<mpsc::Receiver<RelayChunk>, Status> {
     let Some(Message::Open(asked)) = inbound.message().await?.and_then(|chunk| chunk.message) else {
-        return Err(Status::invalid_argument("the first chunk asks for nothing"));
+        return Err(Status::invalid_argument("the first chunk must be an Open message"));
     };
-    let cluster = tenant(&asked.cluster_id).ok_or_else(|| Status::invalid_argument("no cluster's id"))?;
-    let address = asked.address.parse().map_err(|_| Status::invalid_argument("no address"))?;
-    let hosted = shared.cluster(cluster).ok_or_else(|| Status::not_found("not served here"))?;
+    let cluster = tenant(&asked.cluster_id).ok_or_else(|| Status::invalid_argument("invalid cluster ID"))?;
+    let address = asked.address.parse().map_err(|_| Status::invalid_argument("invalid address"))?;
+    let hosted =
+        shared.cluster(cluster).ok_or_else(|| Status::not_found("this cell does not serve that cluster"))?;
     if !hosted.group().cells().iter().any(|cell| named.contains(&certificate_name(*cell))) {
-        return Err(Status::permission_denied("the certificate is of no cell of that cluster"));
+        return Err(Status::permission_denied(
+            "the client certificate does not belong to a replica of that cluster",
+        ));
     }
     let (chunks, outbound) = mpsc::channel(CHUNKS);
     let opened = hosted.tunnels().open(&asked.node, address).await;
@@ -134,7 +139,7 @@ async fn splice(
         }
     };
     if let Err(error) = tokio::try_join!(outwards, inwards) {
-        tracing::debug!(%error, "a relayed stream was cut");
+        tracing::debug!(%error, "failed to relay stream");
     }
 }
 

@@ -44,11 +44,11 @@ impl Peer for PeerService {
         let named = names(&request);
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|frame| frame.hello);
-        let hello = first.ok_or_else(|| Status::invalid_argument("the first frame is no Hello"))?;
+        let hello = first.ok_or_else(|| Status::invalid_argument("the first frame must be a Hello"))?;
         let cell: CellId =
-            hello.cell_id.parse().map_err(|_| Status::invalid_argument("a cell's id is a UUID"))?;
+            hello.cell_id.parse().map_err(|_| Status::invalid_argument("the cell ID must be a UUID"))?;
         if !named.contains(&certificate_name(cell)) {
-            return Err(Status::permission_denied("the certificate is not that cell's"));
+            return Err(Status::permission_denied("the client certificate does not belong to that cell"));
         }
         if let Ok(address) = hello.address.parse() {
             self.0.peers.learn(cell, address);
@@ -107,7 +107,7 @@ async fn answer(
     writing.spawn(write(ready, frames.clone()));
     let slots = Arc::new(Semaphore::new(ANSWERING));
     let broke = |status: &Status| {
-        tracing::info!(cell = %from, reason = %root_cause(status), "the connection from another cell broke");
+        tracing::info!(cell = %from, reason = %root_cause(status), "connection from peer cell failed");
     };
     while let Ok(Some(frame)) = inbound.message().await.inspect_err(broke) {
         for held in frame.tunnels {

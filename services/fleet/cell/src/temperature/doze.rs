@@ -48,7 +48,7 @@ pub(crate) async fn run(hosted: Arc<Hosted>, clock: SharedClock, start: impl Fn(
         let Some(after) = hosted.temperatures.doze_after() else { return };
         let (heartbeats, due_ms) = until_quiet(hosted.group().space(), &agenda, &clock, after).await;
         loops.stop(crate::STOP_PATIENCE).await;
-        tracing::debug!(tenant = %hosted.id(), "dozing");
+        tracing::debug!(tenant = %hosted.id(), "cluster is idle");
         let why = doze(&hosted, &clock, heartbeats, due_ms).await;
         tracing::debug!(tenant = %hosted.id(), why, "active");
     }
@@ -68,7 +68,7 @@ pub(crate) async fn pack(shared: Arc<Shared>) {
         let pack =
             move || spaces.iter().filter_map(Weak::upgrade).map(|space| space.pack_unused()).sum::<usize>();
         if let Ok(collections @ 1..) = tokio::task::spawn_blocking(pack).await {
-            tracing::debug!(collections, "packed");
+            tracing::debug!(collections, "compressed unused objects");
         }
     }
 }
@@ -254,11 +254,11 @@ mod tests {
     fn any_write_but_a_heartbeat_is_noticed() {
         for (what, collection, name, body, dozes_on) in [
             ("a renewal", LEASES, LEASE, lease(2), true),
-            ("a status that says the same", NODES, "n", node("True", 2), true),
+            ("an unchanged status", NODES, "n", node("True", 2), true),
             ("an Event", EVENTS, "default/e", json!({}), true),
             ("a node that is not ready", NODES, "n", node("False", 2), false),
             ("a new node", NODES, "m", node("True", 2), false),
-            ("a node that is gone", NODES, "n", Value::Null, false),
+            ("a deleted node", NODES, "n", Value::Null, false),
             ("a Lease with an owner", LEASES, LEASE, json!({"metadata": {"ownerReferences": [1]}}), false),
             ("a kind that was never seen", "example.com/things", "t", json!({}), false),
         ] {
@@ -274,7 +274,7 @@ mod tests {
     async fn a_silent_node_keeps_the_controllers_until_they_have_said_so() {
         let space = with_a_node();
         let mut heartbeats = Heartbeats::from_now(&space);
-        assert!(!heartbeats.of_every_live_node(), "not heard yet");
+        assert!(!heartbeats.of_every_live_node(), "no heartbeat yet");
         write(&space, LEASES, LEASE, lease(1));
         assert!(heartbeats.are_all() && heartbeats.of_every_live_node());
         tokio::time::advance(SILENCE).await;

@@ -97,7 +97,7 @@ async fn wake_for(
     }
     // Why not is in the cell's log and in its report.
     let entered = shared.wake_and_enter(id).await.ok().flatten();
-    let away = || Status::unavailable("the cluster is not served here at the moment").retry_after(1);
+    let away = || Status::unavailable("the cluster is temporarily not served by this cell").retry_after(1);
     entered.ok_or_else(|| Box::new(refusal(request, &away())))
 }
 
@@ -105,5 +105,5 @@ async fn wake_for(
 fn hibernated(reason: Option<String>) -> Status {
     let why =
         reason.filter(|reason| !reason.is_empty()).map(|reason| format!(" ({reason})")).unwrap_or_default();
-    Status::unavailable(format!("the cluster is hibernated{why}; `roadstead cluster wake` wakes it"))
+    Status::unavailable(format!("the cluster is hibernated{why}; run `roadstead cluster wake` to wake it"))
 }

@@ -164,7 +164,7 @@ async fn announce(hosted: &Hosted, due_ms: i64, now_ms: i64) {
         .write(Command { ops: vec![op], fence: Some(term), at_ms: now_ms, ..Command::default() })
         .await
     {
-        tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "not hibernated for now");
+        tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "failed to announce hibernation; will retry");
         drop(hosted.keep_awake());
     }
 }
@@ -186,7 +186,7 @@ async fn close(shared: &Shared, hosted: &Hosted, header: &[u8], due_ms: i64) {
     match shared.host.hibernate(id, &serde_json::to_vec(&summary).unwrap_or_default(), header).await {
         Ok(()) => tracing::debug!(tenant = %id, "hibernated"),
         Err(error) => {
-            tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "hibernated without a header");
+            tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "failed to write the hibernation stub; hibernated without it");
         }
     }
     shared.sleepers.insert(id, hosted.front.clone(), summary);
@@ -206,25 +206,29 @@ mod tests {
         let told = |role, due_ms| Seen { announced_ms: Some(due_ms), ..seen(role) };
         let until = |due_ms| Step::Hibernate { due_ms };
         for (what, seen, step) in [
-            ("dozing", alone(dozing), until(LONGEST_MS)),
+            ("idle", alone(dozing), until(LONGEST_MS)),
             ("active", seen(Role::Alone(None)), Step::Stay),
             ("a CronJob in a minute", alone(Dozing { due_ms: Some(60_000), ..dozing }), until(60_000)),
             ("a CronJob in a second", alone(Dozing { due_ms: Some(1_000), ..dozing }), Step::Stay),
             ("a node", alone(Dozing { has_nodes: true, ..dozing }), Step::Stay),
             ("a machine", Seen { has_cloud: true, ..alone(dozing) }, Step::Stay),
-            ("a write not looked at yet", alone(Dozing { revision: Revision(6), ..dozing }), Step::Stay),
+            ("a write not yet checked", alone(Dozing { revision: Revision(6), ..dozing }), Step::Stay),
             (
-                "a leader says so first",
+                "a leader announces first",
                 seen(Role::Leader(Some(dozing))),
                 Step::Announce { due_ms: LONGEST_MS },
             ),
-            ("and then goes", told(Role::Leader(Some(dozing)), LONGEST_MS), until(LONGEST_MS)),
-            ("a new leader looks for itself", told(Role::Leader(None), LONGEST_MS), Step::Stay),
-            ("a follower that was not told", seen(Role::Follower), Step::Stay),
-            ("one that was", told(Role::Follower, 60_000), until(60_000)),
-            ("one whose leader is overdue", told(Role::Follower, -5), Step::Stay),
             (
-                "by a person",
+                "a leader hibernates after announcing",
+                told(Role::Leader(Some(dozing)), LONGEST_MS),
+                until(LONGEST_MS),
+            ),
+            ("a new leader checks for itself", told(Role::Leader(None), LONGEST_MS), Step::Stay),
+            ("a follower without an announcement", seen(Role::Follower), Step::Stay),
+            ("a follower with an announcement", told(Role::Follower, 60_000), until(60_000)),
+            ("a follower whose announced time has passed", told(Role::Follower, -5), Step::Stay),
+            (
+                "manual hibernation",
                 Seen { by_person: true, has_cloud: true, ..seen(Role::Follower) },
                 until(LONGEST_MS),
             ),

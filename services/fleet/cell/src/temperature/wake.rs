@@ -114,7 +114,7 @@ impl Shared {
                 let _turn = self.sleepers.queue.acquire().await;
                 let opened = self.open(Assignment { founding: false, ..assignment }).await;
                 if let Err(error) = &opened {
-                    tracing::error!(tenant = %id, error = error as &dyn std::error::Error, "cluster not woken");
+                    tracing::error!(tenant = %id, error = error as &dyn std::error::Error, "failed to wake cluster");
                 }
                 // From here on it is like one that was found damaged at start.
                 if self.damaged.read().contains_key(&id) {

@@ -34,9 +34,9 @@ const MAX_CHARS: usize = 128;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PasswordError {
-    #[error("too many people sign in right now")]
+    #[error("too many sign-in requests are in progress")]
     Busy,
-    #[error("a password has {MIN_CHARS} to {MAX_CHARS} characters")]
+    #[error("a password must have {MIN_CHARS} to {MAX_CHARS} characters")]
     Length,
     #[error("password hashing failed: {0}")]
     Hash(String),

@@ -171,7 +171,10 @@ mod tests {
         }
         assert_eq!(throttle.take("Ann@example.com", ip(1), at(0)).unwrap_err(), Duration::from_secs(30));
         assert!(throttle.take("bob@example.com", ip(1), at(0)).is_ok(), "other accounts are not held up");
-        assert!(throttle.take("ann@example.com", ip(99), at(0)).is_ok(), "nor is the owner, elsewhere");
+        assert!(
+            throttle.take("ann@example.com", ip(99), at(0)).is_ok(),
+            "the owner can sign in from another address"
+        );
         assert!(throttle.take("ann@example.com", ip(1), at(30)).is_ok());
         assert!(throttle.take("ann@example.com", ip(1), at(30)).is_err());
     }
@@ -185,7 +188,7 @@ mod tests {
         let tried =
             guesses.filter(|address| throttle.take("ann@example.com", ip(*address), at(1)).is_ok()).count();
         assert_eq!(tried, 200);
-        assert!(throttle.take("ann@example.com", ip(201), at(1)).is_err(), "nobody knows this address");
+        assert!(throttle.take("ann@example.com", ip(201), at(1)).is_err(), "an unknown address is rejected");
         for number in 0..10 {
             assert!(throttle.take("ann@example.com", ip(200), at(1)).is_ok(), "{number}");
         }

@@ -43,23 +43,23 @@ pub(crate) use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DbError {
-    #[error("{place} cannot be opened as a database")]
+    #[error("failed to open the database {place}")]
     Open { place: Place, source: sqlx::Error },
     #[error("{place} is not a database of this version")]
     Migrate { place: Place, source: sqlx::migrate::MigrateError },
-    #[error("statement failed")]
+    #[error("database query failed")]
     Sql(#[source] sqlx::Error),
     /// Somebody else was at the same rows, or the server is away; the same again may work.
-    #[error("the database is busy or away")]
+    #[error("the database is busy or unavailable")]
     Busy(#[source] sqlx::Error),
     /// No room for another row; only its operator can help.
     #[error("the database's disk is full")]
     Full(#[source] sqlx::Error),
     /// Something unique is there already, or what it refers to is not.
-    #[error("conflicts with what is there")]
+    #[error("the change conflicts with existing data")]
     Constraint,
     /// PostgreSQL cannot store it in a text.
-    #[error("a value has a NUL character in it")]
+    #[error("a value contains a NUL character")]
     Nul,
 }
 
@@ -103,7 +103,7 @@ pub enum Place {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no database: sqlite:PATH or postgres://USER:PASSWORD@HOST:PORT/NAME")]
+#[error("invalid database URL {0:?}: expected sqlite:PATH or postgres://USER:PASSWORD@HOST:PORT/NAME")]
 pub struct ParsePlaceError(String);
 
 impl FromStr for Place {

@@ -159,7 +159,7 @@ impl Row {
     }
     pub(crate) fn count(&self, column: &str) -> Result<u32, sqlx::Error> {
         let number = self.number(column)?;
-        u32::try_from(number).map_err(|_| undecodable(column, format!("{number} is no count")))
+        u32::try_from(number).map_err(|_| undecodable(column, format!("{number} is not a valid count")))
     }
     pub(crate) fn flag(&self, column: &str) -> Result<bool, sqlx::Error> {
         Ok(self.number(column)? != 0)

@@ -105,7 +105,7 @@ async fn decide(
         Need::Provider if caller.is_provider() => Ok(Found::Caller(caller)),
         Need::Provider => Err(Failure::NotFound("path")),
         Need::SomeAdmin if caller.is_some_admin() => Ok(Found::Caller(caller)),
-        Need::SomeAdmin => Err(Failure::Forbidden("only admins of an organization manage tokens")),
+        Need::SomeAdmin => Err(Failure::Forbidden("only organization admins can manage tokens")),
         Need::Organization(least) | Need::Filtered(least) => {
             let (organization, role) = visible(state, &caller, organization).await?;
             if caller.only.is_some() && !matches!(need, Need::Filtered(_)) {
@@ -144,7 +144,7 @@ async fn authenticate(state: &State, method: &Method, uri: &Uri, headers: &Heade
     let caller = caller.filter(|caller| caller.session().is_some()).ok_or(Failure::Unauthorized)?;
     if !method.is_safe() && !is_same_origin(uri, headers) {
         return Err(Failure::Forbidden(
-            "with a cookie, changes are taken from this server's own pages only; programs send a token",
+            "cross-origin changes are not allowed with cookie authentication; use an API token",
         ));
     }
     Ok(caller)
@@ -196,19 +196,19 @@ fn at_least(role: Role, least: Role) -> Answer<()> {
         return Ok(());
     }
     Err(Failure::Forbidden(match least {
-        Role::Provider => "only the provider may do this",
-        Role::Admin => "only an admin of the organization may do this",
-        Role::Developer | Role::Viewer => "this role may only read",
+        Role::Provider => "this action requires the operator role",
+        Role::Admin => "this action requires the admin role in the organization",
+        Role::Developer | Role::Viewer => "this role has read-only access",
     }))
 }
 
 /// What `admit` left; its absence is a mistake in the table of routes, not of the caller.
 fn left<T: Clone + Send + Sync + 'static>(parts: &Parts) -> Answer<T> {
-    parts
-        .extensions
-        .get::<T>()
-        .cloned()
-        .ok_or_else(|| Failure::Internal("the route's need does not find what its handler takes".into()))
+    parts.extensions.get::<T>().cloned().ok_or_else(|| {
+        Failure::Internal(
+            "the route's required access does not provide the context that its handler extracts".into(),
+        )
+    })
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Caller {

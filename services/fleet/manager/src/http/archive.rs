@@ -52,11 +52,12 @@ pub(super) async fn points(state: Shared, at: InCluster) -> Answer<Json<RestoreP
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points/{point}", operation_id = "get_restore_point",
-    description = "Reads and verifies the whole state. The cluster's own API serves it read-only below `/history/{revision}`.",
+    description = "Reads and verifies the complete state at this point. The cluster's Kubernetes API serves it \
+     read-only under `/history/{revision}`.",
     params(("organization" = String, Path), ("cluster" = String, Path),
         ("point" = String, Path, description = "`latest`, a revision, or an RFC 3339 time")),
     responses((status = 200, body = RestorePoint),
-        (status = 409, description = "The archive does not hold it, or cannot be read.", body = Problem)))]
+        (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
 pub(super) async fn point(
     state: Shared,
     at: InCluster,
@@ -69,7 +70,7 @@ pub(super) async fn point(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore", operation_id = "restore_cluster",
     request_body = RestoreCluster, params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Restored),
-        (status = 409, description = "The archive does not hold the point, or cannot be read.", body = Problem)))]
+        (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
 pub(super) async fn restore(
     state: Shared,
     at: InCluster,
@@ -83,7 +84,7 @@ pub(super) async fn restore(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete", operation_id = "undelete",
     request_body = Undelete, params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Restored),
-        (status = 409, description = "There is no such deletion, or it cannot be undone.", body = Problem)))]
+        (status = 409, description = "The backup contains no such deleted object, or it cannot be restored.", body = Problem)))]
 pub(super) async fn undelete(
     state: Shared,
     at: InCluster,
@@ -97,9 +98,10 @@ pub(super) async fn undelete(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
     request_body = CreateFork, params(("organization" = String, Path)),
-    responses((status = 201, description = "It serves requests; or, when that takes longer than 10 s, it is `creating` and names its operation.", body = Fork,
-            headers(("Roadstead-Operation" = String, description = "Id of the operation that creates it"))),
-        (status = 409, description = "The name is taken; or the archive does not hold the point, or cannot be read.", body = Problem)))]
+    responses((status = 201, description = "The new cluster is ready. If creation takes longer than 10 s, its state is `creating` and \
+     `operation` identifies the running operation.", body = Fork,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
+        (status = 409, description = "The name is already in use, or the backup does not contain this point or cannot be read.", body = Problem)))]
 pub(super) async fn fork(
     state: Shared,
     at: InOrganization,
@@ -152,7 +154,7 @@ async fn carry_out(
     action: Action,
 ) -> Answer<Json<Restored>> {
     serves(&at.cluster)?;
-    tracing::info!(tenant = %at.cluster.id, by = at.caller.name(), %point, ?action, "restore asked for");
+    tracing::info!(tenant = %at.cluster.id, by = at.caller.name(), %point, ?action, "restore requested");
     let request = RestoreClusterRequest {
         cluster_id: at.cluster.id.to_string(),
         request_id: new.id.to_string(),
@@ -165,9 +167,10 @@ async fn carry_out(
             Failure::Conflict(DATA_LOST.to_owned())
         }
         DriveError::Cell(status) => {
-            tracing::warn!(tenant = %at.cluster.id, why = status.message(), "no cell confirmed a restore");
-            let why = "the cluster's cell has not confirmed it. If it has begun, it goes on to its end, and the \
-                       cluster's restore points say `restoring` until then; asking again is safe";
+            tracing::warn!(tenant = %at.cluster.id, why = status.message(), "failed to get confirmation of a restore from any cell");
+            let why = "the cluster's cell did not confirm the restore. If it has started, it will run to \
+             completion, and the cluster's restore points show `restoring` until then. It is safe to \
+             retry";
             Failure::Unavailable(why.to_owned())
         }
         other => other.into(),

@@ -66,7 +66,9 @@ impl<T: DeserializeOwned + Default, S: Send + Sync> FromRequest<S> for BodyOrDef
 /// What a description in a body must look like.
 pub(super) fn check_description(text: &str) -> Result<(), String> {
     if text.chars().count() > MAX_DESCRIPTION_CHARS || text.chars().any(char::is_control) {
-        return Err(format!("at most {MAX_DESCRIPTION_CHARS} characters, none of them control characters"));
+        return Err(format!(
+            "must be at most {MAX_DESCRIPTION_CHARS} characters and contain no control characters"
+        ));
     }
     Ok(())
 }
@@ -75,7 +77,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Answer<T> {
     // Serde would take a list of a struct's values for the struct.
     if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) != Some(&b'{') {
         serde_json::from_slice::<IgnoredAny>(bytes).map_err(|error| no_json(&error))?;
-        return Err(Failure::field("", "the body is a JSON object"));
+        return Err(Failure::field("", "the body must be a JSON object"));
     }
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let error = match serde_path_to_error::deserialize(&mut reader) {
@@ -135,16 +137,16 @@ fn fault(path: &Path, error: &serde_json::Error) -> Fault {
         Some(name.to_owned())
     };
     if let Some(name) = named("missing") {
-        let problem = FieldProblem::new(parent + &pointer_step(&name), "it is required");
+        let problem = FieldProblem::new(parent + &pointer_step(&name), "this field is required");
         return Fault { problem, unknown: None };
     }
     if let Some(name) = named("duplicate") {
-        let problem = FieldProblem::new(parent + &pointer_step(&name), "it is there twice");
+        let problem = FieldProblem::new(parent + &pointer_step(&name), "duplicate field");
         return Fault { problem, unknown: None };
     }
     if let Some(name) = named("unknown") {
         let known = words.split_once("expected ").map_or("", |(_, known)| known).replace('`', "");
-        let detail = format!("there is no such field; known: {known}");
+        let detail = format!("unknown field; expected {known}");
         // Here the way leads to the field itself.
         let parent = parent.strip_suffix(&pointer_step(&name)).unwrap_or(&parent).to_owned();
         let problem = FieldProblem::new(format!("{parent}{}", pointer_step(&name)), detail);
@@ -211,7 +213,7 @@ mod tests {
         let cluster = said::<CreateCluster>;
         for (got, wanted) in [
             (pool(r#"{"name":"w","size":1}"#), "fine"),
-            (pool(r#"{"name":"w"}"#), "/size: it is required"),
+            (pool(r#"{"name":"w"}"#), "/size: this field is required"),
             (
                 pool(r#"{"name":"w","size":-1}"#),
                 "/size: invalid value: integer `-1`, expected a whole number that is not negative",
@@ -220,25 +222,25 @@ mod tests {
                 pool(r#"{"name":"w","size":"1"}"#),
                 "/size: invalid type: string \"1\", expected a whole number that is not negative",
             ),
-            (pool(r#"{"name":"w","size":1,"size":2}"#), "/size: it is there twice"),
+            (pool(r#"{"name":"w","size":1,"size":2}"#), "/size: duplicate field"),
             (
                 pool(r#"{"name":"w","size":1,"labels":{"a/b":1}}"#),
                 "/labels/a~1b: invalid type: integer `1`, expected a string",
             ),
             (
                 pool(r#"{"name":"w","size":1,"taints":[{"key":"a","effect":"NoSchedule"},{"key":"b"}]}"#),
-                "/taints/1/effect: it is required",
+                "/taints/1/effect: this field is required",
             ),
             (
                 pool(r#"{"name":"w","size":1,"taints":[{"key":"a","effect":"NoSchedule","color":1}]}"#),
-                "/taints/0/color: there is no such field; known: one of key, value, effect",
+                "/taints/0/color: unknown field; expected one of key, value, effect",
             ),
             (
                 cluster(r#"{"name":"a","colour":"red","size":3}"#),
-                "/colour: there is no such field; known: one of name, kubernetes_version, replicas, provider, labels, dual_stack | \
-                 /size: there is no such field; known: one of name, kubernetes_version, replicas, provider, labels, dual_stack",
+                "/colour: unknown field; expected one of name, kubernetes_version, replicas, provider, labels, dual_stack | \
+                 /size: unknown field; expected one of name, kubernetes_version, replicas, provider, labels, dual_stack",
             ),
-            (cluster(r#"{"replicas":1}"#), "/name: it is required"),
+            (cluster(r#"{"replicas":1}"#), "/name: this field is required"),
             (
                 pool(r#"{"name":"w","size":1,"taints":[["a","b","NoSchedule"]]}"#),
                 "/taints/0: invalid type: an array, expected an object",
@@ -255,8 +257,8 @@ mod tests {
                 said::<CreateJoinToken>(r#"{"expires_in_seconds":"1"}"#),
                 "/expires_in_seconds: invalid type: string \"1\", expected a number",
             ),
-            (cluster(r#"["acme"]"#), "the body is a JSON object"),
-            (cluster("null"), "the body is a JSON object"),
+            (cluster(r#"["acme"]"#), "the body must be a JSON object"),
+            (cluster("null"), "the body must be a JSON object"),
             (said::<UpdateNodePool>(r#"{"name":null}"#), "/name: invalid type: null, expected a string"),
         ] {
             assert_eq!(got, wanted);

@@ -47,8 +47,9 @@ pub(super) async fn list(state: Shared, at: InOrganization, query: PageQuery) ->
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters", operation_id = "create_cluster", request_body = CreateCluster,
     params(("organization" = String, Path)),
-    responses((status = 201, description = "It serves requests; or, when that takes longer than 10 s, it is `creating` and names its operation.", body = Cluster,
-            headers(("Roadstead-Operation" = String, description = "Id of the operation that creates it"))),
+    responses((status = 201, description = "The cluster is ready. If creation takes longer than 10 s, its state is `creating` and `operation` \
+     identifies the running operation.", body = Cluster,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
@@ -97,7 +98,7 @@ fn check(request: &CreateCluster) -> Answer<()> {
     faults.note("/name", check_name(&request.name));
     faults.note_all("/labels", check_labels(&request.labels));
     if let Some(version) = request.kubernetes_version.as_deref().filter(|asked| *asked != DEFAULT_VERSION) {
-        let fault = format!("{version:?} is not offered; {DEFAULT_VERSION} is");
+        let fault = format!("version {version:?} is not offered; the available version is {DEFAULT_VERSION}");
         faults.note::<(), _>("/kubernetes_version", Err(fault));
     }
     faults.note("/replicas", request.replicas.map_or(Ok(()), check_replicas));
@@ -213,8 +214,9 @@ pub(super) async fn update(
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "delete_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 202, description = "It is being deleted; the operation ends when nothing is left, in a receipt.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "Id of the operation"))),
+    responses((status = 202, description = "Deletion has started. The operation finishes with a receipt once all of the cluster's resources are \
+     deleted.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 401, body = Problem), (status = 403, body = Problem), (status = 404, body = Problem),
         (status = 503, body = Problem)))]
 pub(super) async fn delete(state: Shared, at: InCluster) -> Answer<(StatusCode, HeaderMap, Json<Operation>)> {
@@ -296,7 +298,7 @@ pub(crate) fn begin(
         target: cluster.name.to_string(),
         state: OperationState::Running,
         progress: 0,
-        message: "begun".to_owned(),
+        message: "started".to_owned(),
         created_at: state.now(),
         finished_at: None,
     };
@@ -320,7 +322,7 @@ pub(crate) fn drive_soon(state: &Arc<State>, id: TenantId) -> tokio::task::JoinH
     let state = state.clone();
     tokio::spawn(async move {
         if let Err(error) = driver::drive(&state, id).await {
-            tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "cluster not where it should be yet");
+            tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "failed to reconcile cluster; will retry");
         }
         // The loop looks after whatever is left, and soon.
         state.nudge.notify_one();
@@ -330,16 +332,16 @@ pub(crate) fn drive_soon(state: &Arc<State>, id: TenantId) -> tokio::task::JoinH
 /// Paths take a name or an id; a name that reads like an id would never be found.
 pub(super) fn check_name(name: &Slug) -> Result<(), String> {
     if looks_like_id(name.as_str()) {
-        return Err(format!("{name} reads like an id; choose another name"));
+        return Err(format!("{name} looks like an ID; choose another name"));
     }
     Ok(())
 }
 
 /// Others kept changing what a patch is about.
 pub(super) fn changed_meanwhile() -> Failure {
-    Failure::Unavailable("it was changed by others at the same time; try again".to_owned())
+    Failure::Unavailable("the resource was modified concurrently; try again".to_owned())
 }
 
 fn taken(organization: &Slug, name: &Slug) -> Failure {
-    Failure::Conflict(format!("organization {organization} has a cluster named {name}"))
+    Failure::Conflict(format!("organization {organization} already has a cluster named {name}"))
 }

@@ -44,7 +44,9 @@ const OPERATIONS: i64 = 100;
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/events", operation_id = "watch_events",
     params(("organization" = String, Path)),
-    responses((status = 200, description = "`event: cluster|nodepool|operation|deleted|synced`; `data` is the object, `{kind, id}` for `deleted`. First the present state, then `synced`, then changes.",
+    responses((status = 200, description = "A stream of server-sent events. `event` is `cluster`, `nodepool`, `operation`, `deleted` or \
+     `synced`. `data` is the object, or `{kind, id}` for `deleted`. The stream sends the current state, \
+     then `synced`, then each change.",
             content_type = "text/event-stream", body = String),
         (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem)))]
 pub(super) async fn watch(state: Shared, at: InOrganization) -> Answer<Response> {
@@ -58,7 +60,7 @@ pub(super) async fn watch(state: Shared, at: InOrganization) -> Answer<Response>
             () = stop.cancelled() => {}
             () = sender.closed() => {}
             ended = run(&state, at, &sender) => if let Err(error) = ended {
-                tracing::warn!(error = &error as &dyn std::error::Error, "event stream ended");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to stream events");
             },
         }
     });

@@ -61,7 +61,9 @@ impl<S: Send + Sync> FromRequestParts<S> for PageQuery {
         if query.after().len() > MAX_CONTINUE_BYTES
             || !query.after().bytes().all(|byte| (32..127).contains(&byte))
         {
-            return Err(Failure::Invalid("continue is the one of the page before".to_owned()));
+            return Err(Failure::Invalid(
+                "continue must be the value returned with the previous page".to_owned(),
+            ));
         }
         Ok(query)
     }
@@ -72,7 +74,9 @@ impl PageQuery {
         match self.limit {
             None => Ok(PAGE),
             Some(limit) if (1..=MAX_PAGE).contains(&limit) => Ok(limit),
-            Some(limit) => Err(Failure::Invalid(format!("limit is 1 to {MAX_PAGE}, not {limit}"))),
+            Some(limit) => {
+                Err(Failure::Invalid(format!("limit must be between 1 and {MAX_PAGE}, not {limit}")))
+            }
         }
     }
     pub(crate) fn after(&self) -> &str {

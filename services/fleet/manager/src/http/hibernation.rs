@@ -21,8 +21,9 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate", operation_id = "hibernate_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = Option<Hibernation>,
-    responses((status = 200, description = "Its clients get 503 and the reason until it is woken; its pods run on.", body = Cluster),
-        (status = 202, description = "One of its cells has not heard of it yet, and is told until it has.", body = Cluster),
+    responses((status = 200, description = "The cluster is hibernated. Its API returns 503 with the reason until it is woken. Its pods keep \
+     running.", body = Cluster),
+        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = Cluster),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
@@ -39,8 +40,8 @@ pub(super) async fn hibernate(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, description = "It serves requests.", body = Cluster),
-        (status = 202, description = "One of its cells has not heard of it yet, and is told until it has.", body = Cluster),
+    responses((status = 200, description = "The cluster is awake and serves requests.", body = Cluster),
+        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = Cluster),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
@@ -61,7 +62,7 @@ pub(super) async fn wake(state: Shared, at: InCluster) -> Answer<(StatusCode, Js
 /// Refuses all but the provider while the cluster is hibernated by the provider.
 pub(super) async fn check_not_held(state: &State, caller: &Caller, id: TenantId) -> Answer<()> {
     if !caller.is_provider() && state.db.is_hibernated_by_provider(id).await? {
-        return Err(Failure::Forbidden("the provider has hibernated this cluster, and has to wake it first"));
+        return Err(Failure::Forbidden("the operator has hibernated this cluster and must wake it first"));
     }
     Ok(())
 }

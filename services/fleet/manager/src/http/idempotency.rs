@@ -85,7 +85,7 @@ async fn keyed(
         .to_str()
         .ok()
         .filter(|key| (1..=128).contains(&key.len()) && key.bytes().all(|byte| (32..127).contains(&byte)))
-        .ok_or_else(|| Failure::Invalid("Idempotency-Key is 1 to 128 printable characters".to_owned()))?
+        .ok_or_else(|| Failure::Invalid("Idempotency-Key must be 1 to 128 printable characters".to_owned()))?
         .to_owned();
     let (mut parts, body) = request.into_parts();
     let body = axum::body::to_bytes(body, super::MAX_BODY_BYTES).await.map_err(|_| Failure::TooLarge)?;
@@ -231,7 +231,7 @@ struct Seal {
 impl Seal {
     fn new(caller: &Caller, key: &str) -> Answer<Seal> {
         let sealing = RandomizedNonceKey::new(&AES_256_GCM, &caller.sealing_key())
-            .map_err(|_| Failure::Internal("no sealing key".into()))?;
+            .map_err(|_| Failure::Internal("failed to create the encryption key".into()))?;
         Ok(Seal { key: sealing, aad: key.as_bytes().to_vec() })
     }
 
@@ -240,14 +240,14 @@ impl Seal {
         let nonce = self
             .key
             .seal_in_place_append_tag(Aad::from(&self.aad), &mut bytes)
-            .map_err(|_| Failure::Internal("an answer cannot be sealed".into()))?;
+            .map_err(|_| Failure::Internal("failed to encrypt the response".into()))?;
         let mut sealed = nonce.as_ref().to_vec();
         sealed.append(&mut bytes);
         Ok(STANDARD.encode(sealed))
     }
 
     fn open(&self, status: u16, sealed: &str) -> Answer<Response> {
-        let damaged = || Failure::Internal("a kept answer cannot be opened".into());
+        let damaged = || Failure::Internal("failed to decrypt the stored response".into());
         let bytes = STANDARD.decode(sealed).map_err(|_| damaged())?;
         let (nonce, rest) = bytes.split_at_checked(NONCE_LEN).ok_or_else(damaged)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| damaged())?;

@@ -40,7 +40,10 @@ const TRIAL_PATIENCE: Duration = Duration::from_secs(15);
 const TRIAL_PAUSE: Duration = Duration::from_millis(100);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig", operation_id = "create_kubeconfig",
-    description = "A client certificate for the caller: admins and developers are the cluster's administrators, viewers have the ClusterRole `view`. It is refused once the caller is removed, demoted or, being a token, deleted, and never outlives a token.",
+    description = "Issues a kubeconfig with a client certificate for the caller. Admins and developers become cluster \
+     administrators, and viewers get the ClusterRole `view`. The certificate is revoked when the user is \
+     removed or demoted, or when the API token that requested it is deleted. It never expires later than \
+     that token.",
     request_body(content = Option<CreateKubeconfig>),
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Kubeconfig), (status = 400, body = Problem), (status = 401, body = Problem),
@@ -54,7 +57,9 @@ pub(super) async fn kubeconfig(
 ) -> Answer<Json<Kubeconfig>> {
     let seconds = request.expires_in_seconds.unwrap_or(KUBECONFIG_SECONDS);
     if !(SHORTEST_KUBECONFIG_SECONDS..=LONGEST_KUBECONFIG_SECONDS).contains(&seconds) {
-        let why = format!("{SHORTEST_KUBECONFIG_SECONDS} to {LONGEST_KUBECONFIG_SECONDS}, not {seconds}");
+        let why = format!(
+            "must be between {SHORTEST_KUBECONFIG_SECONDS} and {LONGEST_KUBECONFIG_SECONDS}, not {seconds}"
+        );
         return Err(Failure::field("/expires_in_seconds", why));
     }
     serves(&at.cluster)?;
@@ -143,7 +148,7 @@ pub(super) async fn create(
     let description = request.description.unwrap_or_default();
     let mut faults = Faults::default();
     if !(1..=LONGEST_JOIN_TOKEN_SECONDS).contains(&seconds) {
-        let why = format!("1 to {LONGEST_JOIN_TOKEN_SECONDS}, not {seconds}");
+        let why = format!("must be between 1 and {LONGEST_JOIN_TOKEN_SECONDS}, not {seconds}");
         faults.note::<(), _>("/expires_in_seconds", Err(why));
     }
     faults.note("/description", check_description(&description));
@@ -174,7 +179,9 @@ pub(super) async fn create(
     if lasts && let Err(why) = try_token(&to, &made.token).await {
         // Should this fail too, nobody knows its secret and it expires.
         let _ = revoke(&state, &cluster, id).await;
-        return Err(Failure::Unavailable(format!("no machine could join with a token: {why}")));
+        return Err(Failure::Unavailable(format!(
+            "failed to verify that a machine can join with the token: {why}"
+        )));
     }
     let server = url(gateway);
     let command = format!(
@@ -241,7 +248,7 @@ fn gateway_for_machines(state: &State) -> Option<&SocketAddr> {
 /// Tries a token as a machine will: by the gateway, the cluster's name and its CA. The error is what stood in
 /// the way last.
 async fn try_token(to: &Target, token: &str) -> Result<(), &'static str> {
-    let mut why = "the gateway does not lead to the cluster";
+    let mut why = "the cluster is not reachable through the gateway";
     let request = || {
         let request = Request::get(format!("https://{}/version", to.server_name));
         request.header(AUTHORIZATION, format!("Bearer {token}")).body(axum::body::Body::empty())
@@ -255,7 +262,7 @@ async fn try_token(to: &Target, token: &str) -> Result<(), &'static str> {
                 if response.status() != StatusCode::UNAUTHORIZED {
                     return;
                 }
-                why = "the cluster does not take it";
+                why = "the cluster rejects the token";
             }
             tokio::time::sleep(TRIAL_PAUSE).await;
         }

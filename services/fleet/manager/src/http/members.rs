@@ -20,7 +20,7 @@ use crate::problem::Failure;
 /// An invitation that was not taken up by then is void.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
-const LAST_ADMIN: &str = "this is the organization's last admin; make somebody else an admin first";
+const LAST_ADMIN: &str = "this is the organization's last admin; make another member an admin first";
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/members", operation_id = "list_members",
     tag = "members", params(("organization" = String, Path), PageQuery),
@@ -34,8 +34,9 @@ pub(super) async fn list(state: Shared, at: InOrganization, query: PageQuery) ->
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/members", request_body = CreateMember,
     operation_id = "create_member", tag = "members", params(("organization" = String, Path)),
     responses((status = 201, body = Member,
-            description = "Invited; hand them the invitation. Who was invited already gets a new one."),
-        (status = 409, body = Problem, description = "They are a member, or there are too many.")))]
+            description = "The user is invited. Send them the invitation code. Inviting a user again replaces the \
+             earlier invitation."),
+        (status = 409, body = Problem, description = "The user is already a member, or the organization has reached its member limit.")))]
 pub(super) async fn create(
     state: Shared,
     at: InOrganization,
@@ -56,9 +57,9 @@ pub(super) async fn create(
             Ok((StatusCode::CREATED, Json(Member { invitation: Some(fresh.shown), ..*member })))
         }
         Ok(Invited::IsMember) => {
-            taken(format!("{} is a member of {} already", request.email, organization.name))
+            taken(format!("{} is already a member of {}", request.email, organization.name))
         }
-        Ok(Invited::TooMany) => taken(format!("an organization has at most {MAX_MEMBERS} members")),
+        Ok(Invited::TooMany) => taken(format!("an organization can have at most {MAX_MEMBERS} members")),
         Err(DbError::Constraint) => Err(changed_meanwhile()),
         Err(error) => Err(error.into()),
     }
@@ -68,7 +69,7 @@ pub(super) async fn create(
     operation_id = "update_member", tag = "members",
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
     responses((status = 200, body = Member),
-        (status = 409, body = Problem, description = "The last admin stays one.")))]
+        (status = 409, body = Problem, description = "The last admin cannot be demoted.")))]
 pub(super) async fn update(
     state: Shared,
     at: InOrganization,
@@ -87,8 +88,9 @@ pub(super) async fn update(
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/members/{user}",
     operation_id = "delete_member", tag = "members",
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
-    responses((status = 204, description = "Gone, and with them the tokens they made here; kubeconfigs of both are refused."),
-        (status = 409, body = Problem, description = "The last admin stays.")))]
+    responses((status = 204, description = "The member is removed, and the tokens that they created in this organization are deleted. \
+     Kubeconfigs issued to the member or to those tokens are revoked."),
+        (status = 409, body = Problem, description = "The last admin cannot be removed.")))]
 pub(super) async fn delete(
     state: Shared,
     at: InOrganization,
@@ -103,7 +105,7 @@ fn within_organization(role: Role) -> Answer<()> {
     match role {
         Role::Viewer | Role::Developer | Role::Admin => Ok(()),
         Role::Provider => {
-            Err(Failure::field("/role", "a member is admin, developer or viewer; not provider"))
+            Err(Failure::field("/role", "a member's role must be admin, developer or viewer, not provider"))
         }
     }
 }

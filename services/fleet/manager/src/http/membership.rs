@@ -25,10 +25,10 @@ type Accepted = (StatusCode, HeaderMap, Json<Operation>);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/resize", operation_id = "resize_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = ResizeCluster,
-    responses((status = 202, description = "Replicas are being added or removed; the cluster serves meanwhile.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "Id of the operation"))),
+    responses((status = 202, description = "Replicas are being added or removed. The cluster stays available.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, description = "Another change is under way, or cells are lacking.", body = Problem),
+        (status = 404, body = Problem), (status = 409, description = "Another change is in progress, or there are not enough cells.", body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn resize(
     state: Shared,
@@ -44,10 +44,10 @@ pub(super) async fn resize(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/move", operation_id = "move_replica",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = MoveReplica,
-    responses((status = 202, description = "The replica is being moved; the cluster serves meanwhile.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "Id of the operation"))),
+    responses((status = 202, description = "The replica is being moved. The cluster stays available.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, description = "Another change is under way, or the cells do not fit.", body = Problem),
+        (status = 404, body = Problem), (status = 409, description = "Another change is in progress, or the source or target cell is not suitable.", body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn move_replica(
     state: Shared,
@@ -65,9 +65,9 @@ pub(super) async fn move_replica(
 }
 
 #[utoipa::path(patch, path = "/api/v1/cells/{cell}", operation_id = "update_cell",
-    params(("cell" = String, Path, description = "Its name")),
+    params(("cell" = String, Path, description = "Name of the cell")),
     request_body(content = UpdateCell, content_type = "application/merge-patch+json"),
-    responses((status = 200, description = "Replicas and leaders move from now on.", body = CellInfo),
+    responses((status = 200, description = "The cell's state is updated. Replicas and leaders are moved in the background.", body = CellInfo),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 404, body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn update_cell(
@@ -85,10 +85,12 @@ pub(super) async fn update_cell(
 /// Takes a change back, as long as no replica has been given up for it.
 pub(super) async fn reverse(state: &State, at: &InCluster, found: &OperationRow) -> Answer<()> {
     if found.operation.kind == OperationKind::ClusterMove && at.role != Role::Provider {
-        return Err(Failure::Conflict("only the provider takes a move back".to_owned()));
+        return Err(Failure::Conflict("only the operator can cancel a move".to_owned()));
     }
     let seen = state.db.placement(at.cluster.id).await?.filter(|seen| !seen.replicas.is_settled());
-    let mut seen = seen.ok_or_else(|| Failure::Conflict("the voters have changed already".to_owned()))?;
+    let mut seen = seen.ok_or_else(|| {
+        Failure::Conflict("the change can no longer be canceled: the voters have changed already".to_owned())
+    })?;
     if let Some(before) = found.size_before.and_then(|size| u8::try_from(size).ok()) {
         seen.replicas.wanted = before;
     }
@@ -117,7 +119,7 @@ async fn change(
             seen.ok_or_else(|| Failure::Conflict("the cluster is being created or deleted".to_owned()))?;
         if seen.changing {
             return Err(Failure::Conflict(
-                "another change of the cluster's replicas is under way".to_owned(),
+                "another change of the cluster's replicas is in progress".to_owned(),
             ));
         }
         row.size_before = Some(u32::from(seen.replicas.wanted));

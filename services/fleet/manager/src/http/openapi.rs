@@ -26,12 +26,12 @@ use super::{
     info(
         title = "Roadstead",
         version = "1",
-        description = "Organisations and their hosted Kubernetes clusters.\n\nProgrammes send an API token, \
-            people a session, as `Authorization: Bearer …`; browsers the session's cookie. What a caller may \
-            not know of is answered like what does not exist: 404. Errors are `application/problem+json` \
-            (RFC 9457); `errors` names the fields of a body that were not taken, each by its JSON pointer \
-            (RFC 6901). Every POST takes an `Idempotency-Key`: sent again with the same key and body it is \
-            done once, and answered with the first answer for a day."
+        description = "Manage organizations and their hosted Kubernetes clusters.\n\nAuthenticate with `Authorization: \
+         Bearer …`, using an API token or a session secret. Browsers use the session cookie. A resource \
+         that the caller is not allowed to see returns 404, as if it did not exist. Errors are \
+         `application/problem+json` (RFC 9457), and `errors` lists each invalid body field by its JSON \
+         pointer (RFC 6901). POST requests accept an `Idempotency-Key` header. A request repeated within \
+         a day with the same key and body takes effect once and returns the original response."
     ),
     paths(
         session::create,
@@ -105,12 +105,12 @@ impl Modify for Common {
         let components = document.components.get_or_insert_default();
         let bearer = HttpBuilder::new()
             .scheme(HttpAuthScheme::Bearer)
-            .description(Some("An API token, rs_…, or a session's secret, rss_…"))
+            .description(Some("An API token (rs_…) or a session secret (rss_…)"))
             .build();
         components.add_security_scheme("bearer", SecurityScheme::Http(bearer));
         let cookie = ApiKeyValue::with_description(
             COOKIE,
-            "A session's secret. Changes are taken from this server's own pages only.",
+            "A session secret. Requests that make changes must come from this server's own pages.",
         );
         components.add_security_scheme("cookie", SecurityScheme::ApiKey(ApiKey::Cookie(cookie)));
         let none: [&str; 0] = [];
@@ -163,23 +163,31 @@ fn complete(operation: &mut Operation, route: &Route, method: &Method) {
         (
             "400",
             takes_body || takes_query || keyed,
-            "A value is not one that its field takes; `errors` names each such field of the body.",
+            "A value is invalid. `errors` lists each invalid field of the body.",
         ),
-        ("401", !anybody, "Not signed in, or what was shown has ended."),
+        ("401", !anybody, "The credentials are missing, invalid or expired."),
         (
             "403",
             !anybody && (route.need != Need::SignedIn || !method.is_safe()),
-            "The caller's role does not suffice; or a cookie was sent from another site's page.",
+            "The caller's role does not allow this, or a cookie was sent with a cross-origin request.",
         ),
-        ("404", sees || takes_path, "It does not exist, or not for this caller."),
+        ("404", sees || takes_path, "The resource does not exist or is not visible to the caller."),
         ("408", takes_body || keyed, "The body did not arrive in time."),
-        ("409", keyed, "The first request with this Idempotency-Key is not answered yet."),
-        ("409", of_cluster, "The cluster is in no state for it, such as while it is being deleted."),
-        ("413", takes_body || keyed, "A body is at most 64 KiB."),
+        ("409", keyed, "An earlier request with this Idempotency-Key is still in progress."),
+        (
+            "409",
+            of_cluster,
+            "The cluster's state does not allow this, for example because it is being deleted.",
+        ),
+        ("413", takes_body || keyed, "The body is larger than 64 KiB."),
         ("415", takes_body, "The body is not JSON."),
-        ("422", keyed, "The Idempotency-Key was sent with another request; or fields contradict each other."),
-        ("429", !method.is_safe(), "Too often; Retry-After says when it may be tried again."),
-        ("503", true, "Something this depends on is away; Retry-After says when to try again."),
+        (
+            "422",
+            keyed,
+            "The Idempotency-Key was used for a different request, or fields contradict each other.",
+        ),
+        ("429", !method.is_safe(), "Too many requests. Retry after the number of seconds in Retry-After."),
+        ("503", true, "A required service is unavailable. Retry after the number of seconds in Retry-After."),
     ] {
         if applies && !operation.responses.responses.contains_key(status) {
             let response = ResponseBuilder::new().description(description).build();
@@ -205,8 +213,8 @@ fn as_problem(status: &str, response: &mut Response) {
         "detail": if response.description.is_empty() { title(status) } else { &response.description },
     });
     if status == "400" {
-        example["detail"] = "/name: it is required".into();
-        example["errors"] = serde_json::json!([{"field": "/name", "detail": "it is required"}]);
+        example["detail"] = "/name: this field is required".into();
+        example["errors"] = serde_json::json!([{"field": "/name", "detail": "this field is required"}]);
     }
     let content = ContentBuilder::new().schema(Some(schema)).example(Some(example)).build();
     response.content.insert(PROBLEM.to_owned(), content);
@@ -215,7 +223,8 @@ fn as_problem(status: &str, response: &mut Response) {
     }
     if matches!(status, "429" | "503") {
         let seconds = ObjectBuilder::new().schema_type(SchemaType::Type(Type::Integer)).build();
-        let header = HeaderBuilder::new().schema(seconds).description(Some("Seconds")).build();
+        let header =
+            HeaderBuilder::new().schema(seconds).description(Some("Seconds to wait before retrying")).build();
         response.headers.insert("Retry-After".to_owned(), header);
     }
 }
@@ -226,13 +235,13 @@ fn title(status: &str) -> &'static str {
         "401" => "Not signed in",
         "403" => "Not allowed",
         "404" => "Not found",
-        "408" => "Too slow",
+        "408" => "Request timeout",
         "409" => "Conflict",
         "413" => "Request too large",
         "415" => "Unsupported media type",
-        "422" => "Key used before",
+        "422" => "Idempotency key reused",
         "429" => "Too many requests",
-        "503" => "Try again",
+        "503" => "Service unavailable",
         _ => "Error",
     }
 }
@@ -248,7 +257,9 @@ fn idempotency_key() -> Parameter {
         .name("Idempotency-Key")
         .parameter_in(ParameterIn::Header)
         .required(Required::False)
-        .description(Some("Chosen by the caller; the same key and body are done once"))
+        .description(Some(
+            "A unique key chosen by the caller. Requests with the same key and body take effect only once.",
+        ))
         .schema(Some(text))
         .build()
 }

@@ -42,7 +42,7 @@ impl<S: Send + Sync> FromRequestParts<S> for StateQuery {
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/operations", operation_id = "list_operations",
     params(("organization" = String, Path), StateQuery, PageQuery),
-    responses((status = 200, description = "Newest first.", body = Page<Operation>), (status = 400, body = Problem),
+    responses((status = 200, description = "The operations, newest first.", body = Page<Operation>), (status = 400, body = Problem),
         (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn list(
     state: Shared,
@@ -69,9 +69,9 @@ pub(super) async fn get(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operations/{operation}/cancel", operation_id = "cancel_operation",
     params(("organization" = String, Path), ("operation" = String, Path)),
-    responses((status = 200, description = "Cancelled. What it was making is being deleted; a resize goes back.", body = Operation),
+    responses((status = 200, description = "The operation is canceled. A resource that it was creating is deleted, and a resize is reverted.", body = Operation),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, description = "It has ended, or cannot be taken back.", body = Problem),
+        (status = 404, body = Problem), (status = 409, description = "The operation has already finished or cannot be canceled.", body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn cancel(
     state: Shared,
@@ -131,7 +131,7 @@ async fn take_back(state: &Arc<State>, at: &InCluster, found: &OperationRow, wha
 }
 
 fn gone() -> Failure {
-    Failure::Conflict("what the operation works on is gone".to_owned())
+    Failure::Conflict("the operation's target no longer exists".to_owned())
 }
 
 async fn find(state: &State, at: &InOrganization, id: &str) -> Answer<OperationRow> {
@@ -160,7 +160,7 @@ pub(super) async fn receipts(
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/receipts/{receipt}", operation_id = "get_receipt",
-    params(("organization" = String, Path), ("receipt" = String, Path, description = "Id of the deleted cluster")),
+    params(("organization" = String, Path), ("receipt" = String, Path, description = "ID of the deleted cluster")),
     responses((status = 200, body = Receipt), (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn receipt(
     state: Shared,
@@ -178,7 +178,7 @@ pub(super) async fn receipt(
 
 /// Public: whoever holds a receipt may check it.
 #[utoipa::path(get, path = "/api/v1/receipt-key", operation_id = "get_receipt_key", security(()),
-    responses((status = 200, description = "The public key (JWK, RFC 7517) that receipts are signed with.",
+    responses((status = 200, description = "The public key (JWK, RFC 7517) that verifies receipt signatures.",
         content_type = "application/jwk+json", body = Object)))]
 pub(super) async fn receipt_key(state: Shared) -> ([(HeaderName, HeaderValue); 1], String) {
     let kind = HeaderValue::from_static("application/jwk+json");

@@ -49,7 +49,7 @@ pub(super) async fn create(
             if let Some(ours) = there.filter(|there| there.id == organization.id) {
                 return Ok((StatusCode::CREATED, Json(ours)));
             }
-            Err(Failure::Conflict(format!("an organization named {} exists", organization.name)))
+            Err(Failure::Conflict(format!("an organization named {} already exists", organization.name)))
         }
         Err(error) => Err(error.into()),
     }

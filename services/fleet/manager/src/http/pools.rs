@@ -37,8 +37,8 @@ pub(super) async fn list(state: Shared, at: InCluster, query: PageQuery) -> Answ
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools", operation_id = "create_node_pool",
     request_body = CreateNodePool,
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 201, description = "Accepted; its machines join as they are made.", body = NodePool,
-            headers(("Roadstead-Operation" = String, description = "Id of the operation that makes its machines"))),
+    responses((status = 201, description = "The node pool is created. Its machines join the cluster as they start.", body = NodePool,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the machines"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
@@ -115,7 +115,7 @@ async fn insert(
     match state.db.insert_pool(at.cluster.id, &pool, &operation).await {
         Ok(PoolChange::Done) => Ok(Some(operation.operation.id)),
         Ok(PoolChange::TooMany) => {
-            Err(Failure::Conflict(format!("a cluster has at most {MAX_POOLS} node pools")))
+            Err(Failure::Conflict(format!("a cluster can have at most {MAX_POOLS} node pools")))
         }
         Ok(PoolChange::NoCluster | PoolChange::NoPool | PoolChange::Deleting(_) | PoolChange::Overtaken) => {
             Err(being_deleted("cluster"))
@@ -186,8 +186,8 @@ fn patched(pool: &NodePool, change: &UpdateNodePool) -> Answer<NodePool> {
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}", operation_id = "delete_node_pool",
     params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path)),
-    responses((status = 202, description = "It is being deleted; the operation ends when its machines are gone.", body = Operation,
-            headers(("Roadstead-Operation" = String, description = "Id of the operation"))),
+    responses((status = 202, description = "Deletion has started. The operation finishes when all of the pool's machines are deleted.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 401, body = Problem), (status = 403, body = Problem), (status = 404, body = Problem),
         (status = 409, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn delete(
@@ -274,13 +274,17 @@ async fn reread(state: &State, cluster: &Cluster, id: NodePoolId) -> Answer<Node
 }
 
 fn check_size(size: u32) -> Result<(), String> {
-    if size <= MAX_POOL_SIZE { Ok(()) } else { Err(format!("0 to {MAX_POOL_SIZE}, not {size}")) }
+    if size <= MAX_POOL_SIZE {
+        Ok(())
+    } else {
+        Err(format!("must be between 0 and {MAX_POOL_SIZE}, not {size}"))
+    }
 }
 
 fn check_pool_labels(labels: &Labels) -> Vec<FieldProblem> {
     let mut found = check_labels(labels);
     for key in OF_THE_MACHINE.into_iter().filter(|key| labels.contains_key(*key)) {
-        let why = format!("label {key:?} says what a machine is; it cannot be chosen");
+        let why = format!("label {key:?} is set by the machine and cannot be overridden");
         found.push(FieldProblem::new(pointer_step(key), why));
     }
     found
@@ -291,7 +295,7 @@ pub(super) fn check_plain(text: &str) -> Result<(), &'static str> {
     if (1..=63).contains(&text.len()) && text.bytes().all(is_plain) {
         return Ok(());
     }
-    Err("1 to 63 letters, digits, '-', '_' and '.'")
+    Err("must be 1 to 63 characters from letters, digits, '-', '_' and '.'")
 }
 
 fn is_plain(byte: u8) -> bool {
@@ -308,5 +312,5 @@ fn being_deleted(what: &str) -> Failure {
 }
 
 fn taken(cluster: &Cluster, pool: &NodePool) -> Failure {
-    Failure::Conflict(format!("cluster {} has a node pool named {}", cluster.name, pool.name))
+    Failure::Conflict(format!("cluster {} already has a node pool named {}", cluster.name, pool.name))
 }

@@ -22,10 +22,13 @@ use crate::{State, auth, replicas};
 const RETRY: Duration = Duration::from_secs(1);
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/proxy/{path}", operation_id = "proxy",
-    description = "The cluster's Kubernetes API as the signed-in person, in every method: developers and above as masters, viewers with the ClusterRole `view`. Bodies stream both ways, so watches and followed logs work; upgrades do not.",
-    params(("organization" = String, Path), ("cluster" = String, Path), ("path" = String, Path, description = "Path and query below the API server's address")),
-    responses((status = 200, description = "What the cluster answers, with its own status.", content_type = "application/json", body = Object),
-        (status = "default", description = "What the cluster answers.", content_type = "application/json", body = Object),
+    description = "Forwards a request with any method to the cluster's Kubernetes API as the signed-in user. \
+     Developers and higher roles have full access, and viewers get the ClusterRole `view`. Bodies are \
+     streamed in both directions, so watches and followed logs work. Connection upgrades (exec, attach, \
+     port-forward) are not supported.",
+    params(("organization" = String, Path), ("cluster" = String, Path), ("path" = String, Path, description = "Path and query string of the Kubernetes API request")),
+    responses((status = 200, description = "The cluster's response, with its original status code.", content_type = "application/json", body = Object),
+        (status = "default", description = "The cluster's response.", content_type = "application/json", body = Object),
         (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn forward(state: Shared, at: InCluster, request: Request) -> Answer<Response> {
     let permit = state.proxied.clone().try_acquire_owned().map_err(|_| Failure::TooMany(RETRY))?;
@@ -106,8 +109,8 @@ async fn ended(state: Arc<State>, at: InCluster) {
 }
 
 fn unreachable(error: LinkError) -> Failure {
-    tracing::warn!(error = &error as &dyn std::error::Error, "cluster not reached");
-    Failure::Unavailable("the cluster does not answer; try again".to_owned())
+    tracing::warn!(error = &error as &dyn std::error::Error, "failed to reach cluster");
+    Failure::Unavailable("the cluster is not responding; try again".to_owned())
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ const NO_INVITATION: &str = "invitation; it may have expired or been used";
 
 #[utoipa::path(post, path = "/api/v1/sessions", request_body = CreateSession, operation_id = "create_session",
     tag = "session", security(()),
-    responses((status = 201, body = Session, description = "Signed in; the secret is also in a cookie."),
+    responses((status = 201, body = Session, description = "Signed in. The session secret is also set as a cookie."),
         (status = 401, body = Problem)))]
 pub(super) async fn create(
     state: Shared,
@@ -51,7 +51,7 @@ pub(super) async fn get(caller: Caller) -> Json<Identity> {
 
 #[utoipa::path(delete, path = "/api/v1/session", operation_id = "delete_session", tag = "session",
     responses((status = 204, description = "Signed out."),
-        (status = 409, body = Problem, description = "An API token is no session.")))]
+        (status = 409, body = Problem, description = "The caller used an API token, which has no session to end.")))]
 pub(super) async fn delete(state: Shared, caller: Caller) -> Answer<Response> {
     let Some(session) = caller.session() else {
         return Err(Failure::Conflict("this is an API token, not a session; delete the token".to_owned()));
@@ -64,7 +64,7 @@ pub(super) async fn delete(state: Shared, caller: Caller) -> Answer<Response> {
 
 #[utoipa::path(put, path = "/api/v1/session/password", request_body = ChangePassword,
     operation_id = "change_password", tag = "session",
-    responses((status = 204, description = "Changed; all other sessions of this person have ended."),
+    responses((status = 204, description = "The password is changed, and the user's other sessions are ended."),
         (status = 403, body = Problem), (status = 409, body = Problem)))]
 pub(super) async fn change_password(
     state: Shared,
@@ -83,7 +83,7 @@ pub(super) async fn change_password(
         .map_err(Failure::TooMany)?;
     let hash = state.db.user(user.id).await?.and_then(|row| row.password_hash);
     if !state.passwords.matches(&request.current, hash.as_deref()).await? {
-        return Err(Failure::Forbidden("the current password is another one"));
+        return Err(Failure::Forbidden("the current password is incorrect"));
     }
     state.throttle.give_back(&paid, state.clock.monotonic());
     let fresh = state.passwords.hash(&request.new).await?;
@@ -95,9 +95,9 @@ pub(super) async fn change_password(
 
 #[utoipa::path(post, path = "/api/v1/invitations/accept", request_body = AcceptInvitation,
     operation_id = "accept_invitation", tag = "session", security(()),
-    responses((status = 201, body = Session, description = "A member, and signed in."),
+    responses((status = 201, body = Session, description = "The invitation is accepted and the user is signed in."),
         (status = 401, body = Problem), (status = 404, body = Problem),
-        (status = 422, body = Problem, description = "A new account needs a name.")))]
+        (status = 422, body = Problem, description = "A name is required to create a new account.")))]
 pub(super) async fn accept(
     state: Shared,
     Extension(peer): Extension<Peer>,
@@ -119,7 +119,9 @@ pub(super) async fn accept(
                 .take(user.email.as_str(), Some(peer.0.ip()), state.clock.monotonic())
                 .map_err(Failure::TooMany)?;
             if !state.passwords.matches(&request.password, Some(&hash)).await? {
-                return Err(Failure::WrongPassword("this person has an account already; give its password"));
+                return Err(Failure::WrongPassword(
+                    "an account with this email address already exists; enter its password",
+                ));
             }
             state.throttle.give_back(&paid, state.clock.monotonic());
             state.db.accept(id, user.id, None).await?
@@ -169,7 +171,7 @@ fn person_name(name: &str) -> Answer<String> {
     if fine {
         return Ok(name.to_owned());
     }
-    Err(Failure::field("/name", "1 to 100 characters, none of them control characters"))
+    Err(Failure::field("/name", "must be 1 to 100 characters and contain no control characters"))
 }
 
 impl From<PasswordError> for Failure {

@@ -18,14 +18,14 @@ use crate::{State, replicas};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/store", operation_id = "get_store",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, description = "Usage, quota and alarms.", body = StoreStatus), (status = 503, body = Problem)))]
+    responses((status = 200, description = "The cluster's storage usage, quota and alarms.", body = StoreStatus), (status = 503, body = Problem)))]
 pub(super) async fn get(state: Shared, at: InCluster) -> Answer<Json<StoreStatus>> {
     ask(&state, &at.cluster, UpdateStore::default()).await
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/store", operation_id = "update_store",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = UpdateStore,
-    responses((status = 200, description = "The quota holds from now on.", body = StoreStatus), (status = 503, body = Problem)))]
+    responses((status = 200, description = "The new quota is in effect.", body = StoreStatus), (status = 503, body = Problem)))]
 pub(super) async fn update(
     state: Shared,
     at: InCluster,
@@ -34,7 +34,7 @@ pub(super) async fn update(
     let mut faults = Faults::default();
     for (field, given) in [("/quota_bytes", change.quota_bytes), ("/quota_keys", change.quota_keys)] {
         let fine = given.is_none_or(|quota| (1..=UpdateStore::MOST).contains(&quota));
-        faults.note(field, fine.then_some(()).ok_or(format!("from 1 to {}", UpdateStore::MOST)));
+        faults.note(field, fine.then_some(()).ok_or(format!("must be between 1 and {}", UpdateStore::MOST)));
     }
     faults.none()?;
     ask(&state, &at.cluster, change).await
@@ -42,8 +42,8 @@ pub(super) async fn update(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/store/rotate-key", operation_id = "rotate_data_key",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, description = "Every replica is sealed with a new data key.", body = KeysRotated),
-        (status = 503, description = "A replica has not finished. Nothing is lost; ask again.", body = Problem)))]
+    responses((status = 200, description = "Every replica is encrypted with a new data key.", body = KeysRotated),
+        (status = 503, description = "A replica did not finish the rotation. No data is lost, and it is safe to retry.", body = Problem)))]
 pub(super) async fn rotate_key(state: Shared, at: InCluster) -> Answer<Json<KeysRotated>> {
     let cells = replicas::cells(&state, &at.cluster).await?;
     let mut rotations = Vec::new();
@@ -55,7 +55,7 @@ pub(super) async fn rotate_key(state: Shared, at: InCluster) -> Answer<Json<Keys
     for (answer, cell) in join_all(rotations).await.into_iter().zip(&cells) {
         answer.map_err(|status| match status.code() {
             Code::NotFound => Failure::Unavailable(format!(
-                "{} has no replica of the cluster at the moment: it is being added, moved or removed",
+                "{} currently has no replica of the cluster: the replica is being added, moved or removed",
                 cell.name
             )),
             _ => in_its_words(cell, &status),
@@ -66,7 +66,7 @@ pub(super) async fn rotate_key(state: Shared, at: InCluster) -> Answer<Json<Keys
 
 #[utoipa::path(post, path = "/api/v1/cells/{cell}/rewrap", operation_id = "rewrap_keys",
     params(("cell" = String, Path)), request_body = Option<RewrapKeys>,
-    responses((status = 200, description = "Data keys that are wrapped with the provider's newest key now.", body = KeysRewrapped),
+    responses((status = 200, description = "The result of rewrapping data keys with the newest key-encryption key.", body = KeysRewrapped),
         (status = 404, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn rewrap(
     state: Shared,

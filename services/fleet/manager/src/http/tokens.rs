@@ -53,18 +53,20 @@ pub(super) async fn create(
     let mut faults = Faults::default();
     faults.note("/description", check_description(&request.description));
     if request.expires_in_seconds == Some(0) {
-        faults.note::<(), _>("/expires_in_seconds", Err("at least 1"));
+        faults.note::<(), _>("/expires_in_seconds", Err("must be at least 1"));
     }
     faults.none()?;
     let organization = match (&request.role, &request.organization) {
         (Role::Provider, None) => {
             if !caller.is_provider() {
-                return Err(Failure::Forbidden("only the provider makes provider tokens"));
+                return Err(Failure::Forbidden(
+                    "only the operator can create a token with the provider role",
+                ));
             }
             None
         }
         (Role::Provider, Some(_)) => {
-            let why = "a provider token belongs to no organization";
+            let why = "a token with the provider role cannot belong to an organization";
             return Err(Failure::Contradiction { field: "/organization", why });
         }
         (_, None) => {
@@ -76,11 +78,12 @@ pub(super) async fn create(
     let cluster = match (&request.cluster, organization) {
         (None, _) => None,
         (Some(_), None) => {
-            let why = "a provider token is not limited to a cluster";
+            let why = "a token with the provider role cannot be limited to a cluster";
             return Err(Failure::Contradiction { field: "/cluster", why });
         }
         (Some(_), Some(_)) if request.role == Role::Admin => {
-            let why = "a token limited to a cluster is developer or viewer: an admin's rights are about the organization";
+            let why = "a token limited to a cluster must have the developer or viewer role, because the admin role \
+             applies to the whole organization";
             return Err(Failure::Contradiction { field: "/role", why });
         }
         (Some(cluster), Some(organization)) => {
@@ -93,8 +96,7 @@ pub(super) async fn create(
         && !new.again
         && state.db.token_count(organization).await? >= MAX_TOKENS
     {
-        let why =
-            format!("an organization has at most {MAX_TOKENS} API tokens; delete those that are not needed");
+        let why = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");
         return Err(Failure::Conflict(why));
     }
     let bounds = Bounds {
@@ -134,7 +136,7 @@ async fn administered(state: &State, caller: &Caller, name: &str) -> Answer<Orga
     let name: Slug = name.parse().map_err(|_| missing())?;
     let role = caller.role_in(&name).ok_or_else(missing)?;
     if role < Role::Admin {
-        return Err(Failure::Forbidden("only an admin of the organization manages its tokens"));
+        return Err(Failure::Forbidden("only organization admins can manage its tokens"));
     }
     state.db.organization(&name).await?.ok_or_else(missing)
 }

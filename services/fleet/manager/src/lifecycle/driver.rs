@@ -43,18 +43,18 @@ pub(crate) const DELETIONS_AT_ONCE: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DriveError {
-    #[error("database")]
+    #[error("database access failed")]
     Db(#[from] DbError),
-    #[error("the cluster's cell is not known")]
+    #[error("the cluster's cell is not registered")]
     NoCell,
-    #[error("the cell's address is not usable")]
+    #[error("the cell's address is invalid")]
     Channel(#[from] tonic::transport::Error),
-    #[error("the cell answered: {}", .0.message())]
+    #[error("the cell returned an error: {}", .0.message())]
     Cell(tonic::Status),
     /// Said by a cell, in words that are fit for the tenant.
     #[error("{why}")]
     Archive { why: String, transient: bool },
-    #[error("receipt")]
+    #[error("failed to create the receipt")]
     Receipt(#[from] receipts::ReceiptError),
 }
 
@@ -65,7 +65,7 @@ pub(crate) async fn run(state: Arc<State>) {
             Err(error) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "cannot look for unfinished clusters"
+                    "failed to list unfinished clusters"
                 );
                 false
             }
@@ -83,7 +83,7 @@ async fn round(state: &Arc<State>) -> Result<bool, DbError> {
             let state = state.clone();
             async move {
                 if let Err(error) = drive(&state, id).await {
-                    tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "cluster not where it should be yet");
+                    tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "failed to reconcile cluster; will retry");
                 }
             }
         })
@@ -187,7 +187,7 @@ async fn drain(state: &State, row: &ClusterRow) -> Result<bool, DriveError> {
         Err(error) => return Err(error),
     };
     if drained.left > 0 {
-        let what = if drained.left == 1 { "thing" } else { "things" };
+        let what = if drained.left == 1 { "resource" } else { "resources" };
         let mut message = format!("{} {what} left at the cloud provider", drained.left);
         if !drained.message.is_empty() {
             message += &format!(": {}", drained.message);
@@ -271,7 +271,7 @@ async fn unconfirmed(state: &State, row: &ClusterRow) -> Result<Vec<String>, DbE
     let copies = copies.map(|copy| {
         format!("the replica on the lost cell {} is deleted only if that cell returns", copy.cell)
     });
-    let cloud = "machines and load balancers, if it had any, are left at the cloud provider";
+    let cloud = "any machines and load balancers of this cluster remain at the cloud provider";
     Ok(copies.chain(row.drained.is_none().then(|| cloud.to_owned())).collect())
 }
 
@@ -294,8 +294,10 @@ async fn note(state: &State, row: &ClusterRow, error: &DriveError) -> Result<(),
             "the disk of the cluster's cell is full; trying again"
         }
         DriveError::Archive { why, .. } => why,
-        DriveError::Db(_) | DriveError::Receipt(_) => "the manager's database does not answer; trying again",
-        _ => "the cluster's cell does not answer; trying again",
+        DriveError::Db(_) | DriveError::Receipt(_) => {
+            "the manager's database is not responding; trying again"
+        }
+        _ => "the cluster's cell is not responding; trying again",
     };
     state.db.progress_of(row.cluster.id, kind, &Progress::running(percent, message)).await
 }

@@ -129,7 +129,7 @@ pub(crate) fn pool_progress(kind: OperationKind, pool: Option<&Pool>) -> Progres
             _ => Progress {
                 state: OperationState::Cancelled,
                 percent: 0,
-                message: "the node pool is gone".to_owned(),
+                message: "the node pool no longer exists".to_owned(),
             },
         };
     };
@@ -191,7 +191,7 @@ pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> Cancel {
         OperationKind::NodePoolResize => Cancel::ResizeBack,
         OperationKind::ClusterResize | OperationKind::ClusterMove => Cancel::KeepReplicas,
         OperationKind::ClusterDelete | OperationKind::NodePoolDelete => {
-            Cancel::Refuse("a deletion cannot be taken back")
+            Cancel::Refuse("a deletion cannot be canceled")
         }
     }
 }
@@ -314,7 +314,7 @@ mod tests {
                 "running 50% 1 machine to remove; machine m: pod a/b stays: the budget c",
             ),
             (NodePoolResize, Some(pool(0, "d")), "running 0% 1 machine to remove"),
-            (NodePoolResize, None, "cancelled 0% the node pool is gone"),
+            (NodePoolResize, None, "cancelled 0% the node pool no longer exists"),
             (NodePoolDelete, Some(deleting(pool(2, "dd"))), "running 10% 2 machines left"),
             (NodePoolDelete, None, "succeeded 100% deleted"),
         ] {

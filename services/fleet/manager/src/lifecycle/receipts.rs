@@ -21,11 +21,11 @@ const KEY: &str = "receipts";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiptError {
-    #[error("database")]
+    #[error("database access failed")]
     Db(#[from] DbError),
-    #[error("the receipt key in the database cannot be used")]
+    #[error("the receipt signing key in the database is invalid")]
     Key,
-    #[error("signing failed")]
+    #[error("failed to sign the receipt")]
     Sign,
 }
 

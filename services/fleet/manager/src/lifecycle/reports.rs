@@ -94,12 +94,12 @@ impl Providers {
         let found = match provider {
             Some(name) => known.iter().find(|one| one.name == name).ok_or_else(|| {
                 let all = names(known.iter().map(|one| one.name.as_str()).collect());
-                FieldProblem::new("/provider", format!("{name:?} is not there; there is: {all}"))
+                FieldProblem::new("/provider", format!("unknown cloud provider {name:?}; available: {all}"))
             })?,
             None => match known.first() {
                 Some(first) => first,
                 None => {
-                    let why = "this fleet has no cloud provider that makes machines";
+                    let why = "this fleet has no cloud provider that can create machines";
                     return Err(FieldProblem::new("/provider", why));
                 }
             },
@@ -131,7 +131,7 @@ pub(crate) async fn run(state: Arc<State>) {
         let busy = match collect(&state).await {
             Ok(busy) => busy,
             Err(error) => {
-                tracing::error!(error = &error as &dyn std::error::Error, "cannot take in reports");
+                tracing::error!(error = &error as &dyn std::error::Error, "failed to collect reports");
                 false
             }
         };
@@ -177,17 +177,19 @@ async fn ask(state: &State, cell: &CellRow, clusters: Vec<TenantId>) -> Result<(
             // Too long for one message. One cluster's report must not keep the others' away.
             Ok(Err(error)) if error.code() == tonic::Code::OutOfRange => {
                 match cluster_ids.len() {
-                    1 => tracing::warn!(cell = %cell.name, ?cluster_ids, %error, "no report"),
+                    1 => {
+                        tracing::warn!(cell = %cell.name, ?cluster_ids, %error, "failed to get report: response too large")
+                    }
                     many => calls.extend([cluster_ids.split_off(many / 2), cluster_ids]),
                 }
                 continue;
             }
             Ok(Err(error)) => {
-                tracing::debug!(cell = %cell.name, %error, "no report");
+                tracing::debug!(cell = %cell.name, %error, "failed to get report");
                 return Ok(());
             }
             Err(_) => {
-                tracing::debug!(cell = %cell.name, "no report within {PATIENCE:?}");
+                tracing::debug!(cell = %cell.name, "failed to get report within {PATIENCE:?}");
                 return Ok(());
             }
         };
@@ -301,8 +303,8 @@ mod tests {
                 Some("huge"),
                 "/machine_type: \"huge\" is not offered by local; it offers: small, large",
             ),
-            (with, Some("gcp"), None, "/provider: \"gcp\" is not there; there is: local, aws"),
-            (without, None, None, "/provider: this fleet has no cloud provider that makes machines"),
+            (with, Some("gcp"), None, "/provider: unknown cloud provider \"gcp\"; available: local, aws"),
+            (without, None, None, "/provider: this fleet has no cloud provider that can create machines"),
             (silent, Some("gcp"), None, "fine"),
         ] {
             let said = providers.check(cell, asked, machine_type);

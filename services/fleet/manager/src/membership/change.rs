@@ -46,7 +46,7 @@ pub(super) async fn run(state: &Arc<State>, cluster: TenantId) {
         };
         state.changes.touch();
         if let Err(error) = outcome {
-            tracing::info!(tenant = %cluster, error = &error as &dyn std::error::Error, "replicas not in place yet");
+            tracing::info!(tenant = %cluster, error = &error as &dyn std::error::Error, "failed to change replicas; will retry");
             tokio::time::sleep(pause).await;
             pause = LONGEST_PAUSE.min(pause * 2);
         }
@@ -81,7 +81,7 @@ async fn step(state: &State, seen: &Placement) -> Result<(), DriveError> {
             return Err(DriveError::Cell(status));
         }
     }
-    say(state, cluster, 60, "changing the voters, for which most replicas must answer").await?;
+    say(state, cluster, 60, "changing the voters, which requires a majority of the replicas").await?;
     set_voters(state, &cells, seen).await?;
     state.db.voters_changed(seen).await?;
     Ok(())
@@ -132,7 +132,7 @@ async fn prepare(
         let cell_ids = staying.iter().map(ToString::to_string).collect();
         return Ok((client, ChangeMembershipRequest { cluster_id, version: found.version, cell_ids }));
     }
-    Err(DriveError::Cell(tonic::Status::unavailable("no replica leads")))
+    Err(DriveError::Cell(tonic::Status::unavailable("the cluster has no leader")))
 }
 
 pub(super) fn client(

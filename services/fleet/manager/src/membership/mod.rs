@@ -49,7 +49,7 @@ pub(crate) struct Memberships {
 pub(crate) async fn run(state: Arc<State>) {
     loop {
         if let Err(error) = round(&state).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot look for replicas to move");
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to check for replicas to move");
         }
         tokio::time::sleep(SHORTEST_INTERVAL).await;
         let _ = tokio::time::timeout(ROUND_INTERVAL, state.memberships.nudge.notified()).await;

@@ -28,7 +28,7 @@ pub(crate) async fn run(state: Arc<State>) {
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
         if let Ok(Err(error)) = tokio::time::timeout(ROUND_PATIENCE, round(&state)).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot look after replicas");
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to run replica maintenance");
         }
     }
 }
@@ -52,7 +52,7 @@ async fn balance_leaders(state: &State, cells: &[CellRow]) -> Result<(), DbError
         let Ok(mut leader) = client(state, cells, from) else { return };
         let request = TransferLeadershipRequest { cluster_id: cluster.to_string(), cell_id: to.to_string() };
         if let Err(status) = leader.transfer_leadership(request).await {
-            tracing::debug!(tenant = %cluster, %status, "the leader stays where it is for now");
+            tracing::debug!(tenant = %cluster, %status, "failed to transfer leadership");
         }
     };
     stream::iter(balance(&clusters, &super::fleet(state, cells)))
@@ -68,7 +68,7 @@ pub(super) async fn remove_stale(state: &State, of: Option<TenantId>) -> Result<
     let cells = &state.db.cells().await?;
     let remove = |one: StaleReplica| async move {
         if let Err(error) = remove_one(state, cells, one).await {
-            tracing::info!(tenant = %one.cluster, cell = %one.cell, %error, "a stale copy stays for now");
+            tracing::info!(tenant = %one.cluster, cell = %one.cell, %error, "failed to delete stale replica; will retry");
         }
     };
     stream::iter(stale).for_each_concurrent(CONCURRENCY, remove).await;
@@ -121,7 +121,7 @@ pub(crate) async fn note_recoveries(state: &State, cells: &[CellRow], cell: Cell
         let Some(seen) = state.db.placement(cluster).await? else { continue };
         let is_replica = seen.replicas.staying().contains(&cell) || seen.replicas.leaving.contains(&cell);
         if epoch > seen.epoch && is_replica && state.db.recovered(&seen, cell, epoch, state.now()).await? {
-            tracing::warn!(tenant = %cluster, %cell, epoch, "the cluster goes on from one replica, as it was forced to");
+            tracing::warn!(tenant = %cluster, %cell, epoch, "cluster was recovered by force and continues from one replica");
             routing::publish_one(state, cluster).await?;
             state.memberships.nudge.notify_one();
         }

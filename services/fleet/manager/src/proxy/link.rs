@@ -30,15 +30,15 @@ const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
-    #[error("no cell serves the cluster just now")]
+    #[error("no cell is currently serving the cluster")]
     NoRoute,
-    #[error("TLS")]
+    #[error("failed to configure TLS")]
     Tls(#[from] base_net::tls::TlsError),
-    #[error("{0:?} is no server name")]
+    #[error("invalid server name {0:?}")]
     Name(String),
-    #[error("no cell of the cluster takes a connection")]
+    #[error("failed to connect to any cell of the cluster")]
     Connect(#[source] std::io::Error),
-    #[error("HTTP/2")]
+    #[error("HTTP/2 request failed")]
     Http(#[from] hyper::Error),
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Links(Mutex<HashMap<TenantId, Link>>);
 
 impl std::fmt::Debug for Links {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Links").field(&self.0.lock().len()).finish()
+        f.debug_tuple("ClusterConnections").field(&self.0.lock().len()).finish()
     }
 }
 

@@ -85,7 +85,12 @@ mod tests {
         for (row, person, now, found) in [
             ("fresh", ann.clone(), 400, true),
             ("about to end", ann.clone(), 880, false),
-            ("the same person with less", Person::new(cluster, ann.user.clone(), Role::Viewer), 400, false),
+            (
+                "the same user with a lower role",
+                Person::new(cluster, ann.user.clone(), Role::Viewer),
+                400,
+                false,
+            ),
             ("another person", Person::new(cluster, "bob@example.com".to_owned(), Role::Admin), 400, false),
             ("another cluster", Person::new(TenantId::generate(), ann.user.clone(), Role::Admin), 400, false),
         ] {

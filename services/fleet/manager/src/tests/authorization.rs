@@ -73,7 +73,7 @@ async fn callers(harness: &Harness) -> Vec<Caller> {
     let red = harness.organization("red").await;
     harness.organization("blue").await;
     let admin = harness.member("red", "admin@red.example", "admin").await;
-    let Who::Bearer(cookie) = &admin else { unreachable!("members show a secret") };
+    let Who::Bearer(cookie) = &admin else { unreachable!("members authenticate with a bearer secret") };
     let forged = Who::Cookie(cookie.clone(), vec![("sec-fetch-site", "cross-site")]);
     let removed = harness.member("red", "removed@red.example", "developer").await;
     let id = harness.user_id("removed@red.example").await;
@@ -136,7 +136,7 @@ fn assert_matches_file(table: &str) {
     for (got, wanted) in table.lines().zip(wanted.lines()).filter(|(got, wanted)| got != wanted) {
         eprintln!("file: {wanted}\n now: {got}");
     }
-    panic!("{FILE} says otherwise; if what changed is meant to, run this test with UPDATE_GOLDEN=1");
+    panic!("{FILE} is out of date; if the change is intended, run this test with UPDATE_GOLDEN=1");
 }
 
 /// Nothing is let in by what it looks like.
@@ -146,10 +146,10 @@ async fn credentials_have_one_form() {
     let harness = Harness::start(Place::Sqlite(dir.path().join("manager.db"))).await;
     let red = harness.organization("red").await;
     let Who::Bearer(token) = harness.token(Some(red.id), Role::Admin, None, None).await else {
-        unreachable!("tokens are shown")
+        unreachable!("tokens are bearer credentials")
     };
     let Who::Bearer(session) = harness.member("red", "ann@red.example", "admin").await else {
-        unreachable!("sessions are shown")
+        unreachable!("sessions are bearer credentials")
     };
     let get = async |headers: &[(&str, &str)]| {
         harness.send_with(&Who::Nobody, "GET", "/api/v1/session", None, headers).await.status.as_u16()

@@ -102,7 +102,7 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
         }
     }
     let list = harness.send(&provider, "POST", "/api/v1/organizations", Some(json!(["acme"]))).await.is(400);
-    assert_eq!(list.body["errors"], json!([{"field": "", "detail": "the body is a JSON object"}]));
+    assert_eq!(list.body["errors"], json!([{"field": "", "detail": "the body must be a JSON object"}]));
     // An invitation's fields are those of the form that a person fills in.
     let invited = json!({"email": "ann@red.example", "role": "viewer"});
     let invited = harness.send(&provider, "POST", MEMBERS, Some(invited)).await.is(201);

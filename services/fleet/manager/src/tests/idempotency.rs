@@ -68,7 +68,7 @@ async fn crash(db: &Db, at: &KeptKey) -> String {
 }
 
 fn key_of(who: &Who, key: &str) -> KeptKey {
-    let Who::Bearer(secret) = who else { unreachable!("tokens are shown") };
+    let Who::Bearer(secret) = who else { unreachable!("tokens are bearer credentials") };
     let id = secret.split('_').nth(1).unwrap();
     KeptKey { caller: format!("token:{id}"), key: key.to_owned() }
 }
@@ -166,7 +166,7 @@ pub(super) async fn a_running_request_is_not_started_twice(harness: &Harness) {
         let row = db.kept(&at).await.unwrap().unwrap();
         let longer = harness.now() + base_clock::SignedDuration::from_secs(9);
         assert!(db.take_lease(&at, row.lease, longer).await.unwrap());
-        assert!(!db.take_lease(&at, row.lease, longer).await.unwrap(), "one of two gets it");
+        assert!(!db.take_lease(&at, row.lease, longer).await.unwrap(), "only one of two renewals succeeds");
         keyed(harness, &provider, ORGANIZATIONS, "k", &body).await.is(409);
     }
 }

@@ -118,7 +118,7 @@ pub(super) async fn a_new_password_ends_other_sessions(harness: &Harness) {
     assert_eq!(change(&here, "not the one it is", NEW).await, 403);
     assert_eq!(change(&here, PASSWORD, "too short").await, 400);
     assert_eq!(change(&here, PASSWORD, &"x".repeat(129)).await, 400);
-    assert_eq!(change(&harness.provider().await, PASSWORD, NEW).await, 403, "a token has none");
+    assert_eq!(change(&harness.provider().await, PASSWORD, NEW).await, 403, "a token has no password");
     assert_eq!(change(&here, PASSWORD, NEW).await, 204);
     harness.send(&here, "GET", SESSION, None).await.is(200);
     harness.send(&there, "GET", SESSION, None).await.is(401);
@@ -129,7 +129,7 @@ pub(super) async fn a_new_password_ends_other_sessions(harness: &Harness) {
 pub(super) async fn a_cookie_works_from_our_own_pages_only(harness: &Harness) {
     harness.organization("red").await;
     let Who::Bearer(secret) = harness.member("red", "ann@red.example", "admin").await else {
-        unreachable!("members show a secret")
+        unreachable!("members authenticate with a bearer secret")
     };
     let body = json!({"email": "bob@red.example", "role": "viewer"});
     for (headers, wanted) in [
@@ -195,7 +195,7 @@ pub(super) async fn an_account_is_whoever_knows_its_password(harness: &Harness) 
     let invite = json!({"email": "ann@red.example", "role": "admin"});
     let invited =
         harness.send(&mallory, "POST", "/api/v1/organizations/blue/members", Some(invite)).await.is(201);
-    assert_eq!(invited.body["user"]["name"], "", "what she is called elsewhere is not told");
+    assert_eq!(invited.body["user"]["name"], "", "the name of an existing account is not revealed");
     let accept = async |password: &str| {
         let body = json!({"invitation": invited.text("invitation"), "name": "Mallory", "password": password});
         harness.send(&Who::Nobody, "POST", ACCEPT, Some(body)).await

@@ -77,7 +77,7 @@ pub(super) async fn pools_follow_what_is_asked_and_reported(harness: &Harness) {
         send(harness, &ann, "POST", &format!("{OPERATIONS}/{second}/cancel"), Value::Null).await.is(200);
     assert_eq!(taken_back.text("message"), "cancelled by ann@red.example");
     let pool = send(harness, &ann, "GET", &format!("{POOLS}/x"), Value::Null).await.is(200);
-    assert_eq!(pool.body["size"], json!(2), "back to what it was");
+    assert_eq!(pool.body["size"], json!(2), "the previous size is restored");
 
     // Deleting is begun once, and asking again finds it.
     let begun = send(harness, &ann, "DELETE", &format!("{POOLS}/x"), Value::Null).await.is(202);

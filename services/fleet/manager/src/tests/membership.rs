@@ -30,10 +30,13 @@ pub(super) async fn one_change_at_a_time_until_it_ends_or_is_taken_back(harness:
     (seen.replicas.wanted, operation.size_before) = (3, Some(1));
     let grow = Change { join, leave: Vec::new() };
     assert!(db.change_replicas(&seen, &grow, Some(&operation)).await.unwrap());
-    assert!(!db.change_replicas(&seen, &grow, None).await.unwrap(), "decided on rows that are no more");
+    assert!(
+        !db.change_replicas(&seen, &grow, None).await.unwrap(),
+        "a change planned from stale rows is rejected"
+    );
     let second = harness.send(&ann, "POST", RESIZE, Some(json!({"replicas": 1}))).await.is(409);
-    assert!(second.text("detail").contains("under way"));
-    assert_eq!(db.routes().await.unwrap().len(), 1, "no client is sent to a replica that joins");
+    assert!(second.text("detail").contains("in progress"));
+    assert_eq!(db.routes().await.unwrap().len(), 1, "clients are not routed to a joining replica");
     assert_eq!(db.unsettled_placements().await.unwrap().len(), 1);
 
     let cancel = format!("/api/v1/organizations/red/operations/{}/cancel", operation.operation.id);

@@ -36,7 +36,7 @@ pub(super) async fn one_key_is_worked_on_once(harness: &Harness) {
         answers.iter().filter(|answer| answer.status == 201).map(|answer| answer.text("secret")).collect();
     assert!(!made.is_empty() && made.iter().all(|secret| *secret == made[0]), "{statuses:?}");
     let tokens = harness.send(&provider, "GET", "/api/v1/tokens", None).await.is(200).body;
-    assert_eq!(tokens["items"].as_array().unwrap().len(), 2, "the provider's own and one more");
+    assert_eq!(tokens["items"].as_array().unwrap().len(), 2, "the operator's own token and one new one");
 }
 
 /// A patch changes what it names and nothing else, whoever patches at the same time.

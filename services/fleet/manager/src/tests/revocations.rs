@@ -57,7 +57,7 @@ pub(super) async fn who_may_less_is_refused_by_clusters(harness: &Harness) {
     // A token that is deleted, and one that has no kubeconfig.
     let stranger = harness.member("blue", "eve@blue.example", "admin").await;
     harness.send(&stranger, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.is(404);
-    assert_eq!(state().await, (vec![], first), "what a stranger asks for revokes nothing");
+    assert_eq!(state().await, (vec![], first), "a request from another organization revokes nothing");
     harness.wait(10);
     let deleted_ms = harness.now().as_millisecond();
     harness.send(&ann, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.is(204);

@@ -97,7 +97,7 @@ pub async fn join(options: JoinOptions) -> Result<NodeConfig, AgentError> {
 /// Runtime and plug-ins do not share our working directory.
 pub fn absolute(folder: &Path) -> Result<PathBuf, AgentError> {
     std::path::absolute(folder).map_err(|cause| AgentError::File {
-        what: "folder",
+        what: "directory",
         path: folder.into(),
         cause,
     })
@@ -207,7 +207,8 @@ pub fn node_of(cert_pem: &str) -> Result<String, AgentError> {
     with_certificate(cert_pem, |certificate| {
         let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let node = name.and_then(|name| name.strip_prefix(NODE_PREFIX));
-        node.map(str::to_owned).ok_or_else(|| format!("it is for {}, no node", certificate.subject()))
+        node.map(str::to_owned)
+            .ok_or_else(|| format!("it was issued to {}, not to a node", certificate.subject()))
     })
 }
 
@@ -247,7 +248,7 @@ pub async fn obtain(config: &NodeConfig, target: &Target) -> Result<Membership, 
         })?;
     let membership = Membership { ca_pem, client: issued };
     membership.store(config)?;
-    info!(node = %config.name, "this node has an identity");
+    info!(node = %config.name, "obtained node identity");
     Ok(membership)
 }
 
@@ -500,7 +501,7 @@ async fn refuse_taken_name(client: &kube::Client, token: &Token, name: &str) -> 
         }
         Err(error) => {
             // Tokens of some clusters may not look; the tunnel finds out later then.
-            info!(%error, "cannot look whether the node's name is free");
+            info!(%error, "failed to check whether the node's name is free");
             return Ok(());
         }
     };

@@ -63,7 +63,7 @@ async fn is_dual_stack<F: Future<Output = Option<bool>>>(file: &Path, mut ask: i
     if remembered != Some(dual_stack)
         && let Err(error) = std::fs::write(file, if dual_stack { "" } else { SINGLE_STACK })
     {
-        warn!(%error, file = %file.display(), "the cluster's IP families cannot be noted");
+        warn!(%error, file = %file.display(), "failed to store the cluster's IP families");
     }
     dual_stack
 }

@@ -97,7 +97,7 @@ async fn keep(network: Network, mut underlay: Underlay, mut nodes: watch::Receiv
             apply_at = Instant::now() + ROUND_EVERY;
             let applied = underlay.apply(&now.pod_cidrs, &now.peers).await;
             if let Err(error) = &applied {
-                warn!(%error, "the way to other nodes' pods is not complete");
+                warn!(%error, "failed to apply all routes to other nodes' pods");
             }
             // No pod could get its addresses: without this file the node is not Ready, and is sent none.
             if !matches!(applied, Err(UnderlayError::NoIpv6)) {
@@ -108,7 +108,7 @@ async fn keep(network: Network, mut underlay: Underlay, mut nodes: watch::Receiv
             match underlay.probe(&now.pod_cidrs, &now.peers, PING_PATIENCE).await {
                 Ok(true) => apply_at = Instant::now(),
                 Ok(false) => {}
-                Err(error) => warn!(%error, "other nodes cannot be pinged"),
+                Err(error) => warn!(%error, "failed to ping other nodes"),
             }
             report(&network, &underlay, now.condition.as_ref()).await;
             probe_at = Instant::now() + if underlay.is_in_doubt() { PING_PATIENCE } else { ROUND_EVERY };
@@ -133,7 +133,7 @@ fn write_cni(Network { config, .. }: &Network, pod_cidrs: &[Subnet], mtu: u32) {
         mtu: config.mtu.map_or(mtu, |most| most.min(mtu)),
     };
     if let Err(error) = cni::write(&conf).and_then(|()| cni::check_folder(&conf.conf_dir)) {
-        warn!(error = &error as &dyn std::error::Error, "pods cannot be connected");
+        warn!(error = &error as &dyn std::error::Error, "failed to write a usable CNI configuration");
     }
 }
 
@@ -141,7 +141,7 @@ fn write_cni(Network { config, .. }: &Network, pod_cidrs: &[Subnet], mtu: u32) {
 async fn report(network: &Network, underlay: &Underlay, told: Option<&NodeCondition>) {
     let (status, reason, message) = match &underlay.unreachable()[..] {
         [] if told.is_none() || underlay.is_in_doubt() => return,
-        [] => ("False", "NodesAnswer", "the pod networks of all Ready nodes answer".to_owned()),
+        [] => ("False", "NodesAnswer", "the pod networks of all Ready nodes are reachable".to_owned()),
         names => {
             let more = if names.len() > NAMED_MAX { " and others" } else { "" };
             let names = names[..names.len().min(NAMED_MAX)].join(", ");

@@ -81,7 +81,9 @@ pub async fn dns_settings(Network { config, reader, dns, .. }: Network) {
             match Settings::parse(&map.data.clone().unwrap_or_default(), config.cluster.dns_service) {
                 Ok(settings) => dns.configure(settings),
                 Err(why) => {
-                    warn!("ConfigMap kube-system/kube-dns is not used, and DNS stays as it was: {why}")
+                    warn!(
+                        "ignoring invalid ConfigMap kube-system/kube-dns; DNS settings are unchanged: {why}"
+                    )
                 }
             }
         }

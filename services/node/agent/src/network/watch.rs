@@ -78,16 +78,16 @@ where
                     Ok(Event::Delete(object)) => hear(Heard::Gone(key(&object), &object)),
                     Err(error) if has_code(&error, 403) => break,
                     Err(error) if has_code(&error, 404) && what.contains(POLICY_GROUP) => {
-                        warn!(%what, "not served, so none is in force");
+                        warn!(%what, "resource is not served; treating it as empty");
                         hear(Heard::Complete(&HashSet::new()));
                     }
                     Err(error) => {
-                        warn!(%what, error = &error as &dyn std::error::Error, "watch was cut; trying again")
+                        warn!(%what, error = &error as &dyn std::error::Error, "failed to watch; retrying")
                     }
                 }
             }
         }
-        warn!(%what, "watch is not allowed");
+        warn!(%what, "failed to watch: forbidden for all identities");
         tokio::time::sleep(REFUSED_PAUSE).await;
     }
 }

@@ -188,12 +188,16 @@ fn evictable(pods: &Pods) -> Vec<Arc<Pod>> {
 
 /// Returns when the pod's processes and volumes are gone, so that the next look does not blame another for them.
 async fn evict(shared: &Shared, pods: &Pods, pod: &Pod, end: End) {
-    tracing::warn!(pod = pod.name(), namespace = pod.namespace(), reason = end.message, "pod is evicted");
+    tracing::warn!(pod = pod.name(), namespace = pod.namespace(), reason = end.message, "evicting pod");
     shared.events.pod(pod, None, Kind::Warning, EVICTED, end.message.clone());
     let grace = Duration::from_secs(end.grace_s.map_or(0, i64::unsigned_abs));
     if tokio::time::timeout(grace + CLEAN_UP_PATIENCE, end_and_release(shared, pods, pod, end)).await.is_err()
     {
-        tracing::warn!(pod = pod.name(), namespace = pod.namespace(), "evicted pod has not ended yet");
+        tracing::warn!(
+            pod = pod.name(),
+            namespace = pod.namespace(),
+            "timed out waiting for an evicted pod to terminate"
+        );
     }
 }
 

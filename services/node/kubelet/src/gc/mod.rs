@@ -46,13 +46,13 @@ pub async fn run(shared: Arc<Shared>, pods: Pods) {
                 shared.events.node(&shared.config.node_name, Kind::Warning, "FreeDiskSpaceFailed", message);
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "images are not collected"),
+            Err(error) => tracing::warn!(%error, "failed to garbage collect images"),
         }
         if let Err(error) = remove_orphans(&shared, &pods).await {
-            tracing::warn!(%error, "folders of pods that are gone stay");
+            tracing::warn!(%error, "failed to remove directories of deleted pods");
         }
         if let Err(error) = collectors::tidy(&shared.config.root_dir, &pods) {
-            tracing::warn!(%error, "links to logs that are gone stay");
+            tracing::warn!(%error, "failed to remove dangling log symlinks");
         }
         tokio::time::sleep(config.interval() * COLLECT_EVERY).await;
     }
@@ -62,7 +62,7 @@ pub async fn run(shared: Arc<Shared>, pods: Pods) {
 pub async fn reclaim(shared: &Shared, pods: &Pods) {
     remove_dead_containers(shared, pods, true).await;
     if let Err(error) = remove_images(shared, pods, u64::MAX).await {
-        tracing::warn!(%error, "images are not collected");
+        tracing::warn!(%error, "failed to garbage collect images");
     }
 }
 
@@ -74,7 +74,7 @@ pub async fn rotate_logs(shared: Arc<Shared>, pods: Pods) {
             for one in view.seen.running() {
                 let path = log_folder(&shared.around.logs, &pod).join(log_path(&one.name, one.attempt));
                 if let Err(error) = rotate_log(&shared, &one.id, &path).await {
-                    tracing::warn!(path = %path.display(), %error, "log is not rotated");
+                    tracing::warn!(path = %path.display(), %error, "failed to rotate log");
                 }
             }
         }
@@ -102,7 +102,7 @@ async fn remove_dead_containers(shared: &Shared, pods: &Pods, urgent: bool) {
         let all = pod.is_terminal() && (urgent || was_evicted);
         for one in view.seen.containers.iter().filter(|one| all && !one.is_running()) {
             if let Err(error) = shared.cri.remove_container(&one.id).await {
-                tracing::warn!(pod = pod.name(), %error, "dead container stays");
+                tracing::warn!(pod = pod.name(), %error, "failed to remove dead container");
             }
         }
         for folder in entries(&log_folder(&shared.around.logs, &pod)) {
@@ -114,7 +114,7 @@ async fn remove_dead_containers(shared: &Shared, pods: &Pods, urgent: bool) {
                 if (all || attempt.is_some_and(|attempt| attempt < kept_from))
                     && let Err(error) = fs::remove_file(&file)
                 {
-                    tracing::debug!(path = %file.display(), %error, "old log stays");
+                    tracing::debug!(path = %file.display(), %error, "failed to remove old log");
                 }
             }
         }
@@ -149,7 +149,7 @@ async fn remove_images(shared: &Shared, pods: &Pods, free_bytes: u64) -> Result<
     for image in chosen {
         match shared.cri.remove_image(&image.id).await {
             Ok(()) => freed_bytes += image.size,
-            Err(error) => tracing::warn!(image = image.id, %error, "unused image stays"),
+            Err(error) => tracing::warn!(image = image.id, %error, "failed to remove unused image"),
         }
     }
     Ok(freed_bytes)
@@ -166,7 +166,7 @@ async fn remove_orphans(shared: &Shared, pods: &Pods) -> io::Result<()> {
         if !live.contains(&uid)
             && let Err(error) = shared.volumes.release(&uid).await.and_then(|()| shared.volumes.remove(&uid))
         {
-            tracing::warn!(uid, %error, "folder of a pod that is gone stays");
+            tracing::warn!(uid, %error, "failed to remove the directory of a deleted pod");
         }
     }
     // `<namespace>_<name>_<uid>`

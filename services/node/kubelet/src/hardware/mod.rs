@@ -171,7 +171,7 @@ pub async fn run(shared: Arc<Shared>, pods: Pods) {
             if let Err(error) = shared.hardware.forget_ended(&pods) {
                 tracing::warn!(
                     error = format!("{error:#}"),
-                    "ended pods keep their CPUs and devices for now"
+                    "failed to release CPUs and devices of terminated pods; will retry"
                 );
             }
             apply_pool(&shared).await;
@@ -183,7 +183,11 @@ pub async fn run(shared: Arc<Shared>, pods: Pods) {
         loop {
             for uid in shared.hardware.drivers.pods().into_iter().filter(|uid| pods.has_ended(uid)) {
                 if let Err(error) = unprepare_if_gone(&shared, &uid).await {
-                    tracing::warn!(uid, error = format!("{error:#}"), "a pod's claims stay prepared for now");
+                    tracing::warn!(
+                        uid,
+                        error = format!("{error:#}"),
+                        "failed to unprepare a pod's claims; will retry"
+                    );
                 }
             }
             tokio::time::sleep(every).await;
@@ -221,7 +225,7 @@ async fn apply_pool(shared: &Shared) {
         // What is left out stays as it is.
         let resources = LinuxContainerResources { cpuset_cpus: pool.to_string(), ..Default::default() };
         if let Err(error) = shared.cri.update_container_resources(&one.id, resources).await {
-            tracing::warn!(id = one.id, %error, "a container is not in the shared pool of CPUs yet");
+            tracing::warn!(id = one.id, %error, "failed to move a container to the shared CPU pool; will retry");
             all_moved = false;
         }
     }
@@ -235,7 +239,7 @@ fn read_machine(config: &Config, cgroups: &Cgroups) -> Result<Machine> {
     };
     let allowed: Ids = std::fs::read_to_string(file)?.parse().map_err(anyhow::Error::msg)?;
     let topology = Topology::read(Path::new("/sys/devices/system"), &allowed)
-        .context("cannot read the layout of CPUs and memory from sysfs")?;
+        .context("failed to read the CPU and memory topology from sysfs")?;
     let (all, left) = (&config.capacity, config.machine.allocatable(&config.capacity));
     Machine::new(
         config.machine.pinning.clone(),

@@ -119,7 +119,7 @@ mod tests {
             || [vec![user("right")], vec![user("wrong")], vec![]].map(|has| access().allows(&image, &has));
         assert_eq!(allowed(), [true; 3], "preloaded");
         access().begin("r.test/app", Some(&user("right"))).unwrap();
-        assert_eq!(allowed(), [false; 3], "it may have come by that pull");
+        assert_eq!(allowed(), [false; 3], "the unfinished pull may have fetched it");
         access().finish("r.test/app", Some(&user("right")), Some("id")).unwrap();
         assert_eq!(allowed(), [true, false, false]);
         access().finish("r.test/app", None, Some("id")).unwrap();

@@ -90,11 +90,15 @@ pub fn load(root: &Path, settings: &PodSettings) -> Result<Vec<Provider>> {
     let mut all: Vec<Provider> = Vec::new();
     for file in files(root.join(config)) {
         for provider in read(&file, &programs).with_context(|| file.display().to_string())? {
-            ensure!(all.iter().all(|other| other.name != provider.name), "{} is named twice", provider.name);
+            ensure!(
+                all.iter().all(|other| other.name != provider.name),
+                "duplicate provider name {}",
+                provider.name
+            );
             all.push(provider);
         }
     }
-    ensure!(!all.is_empty(), "{} names no provider", config.display());
+    ensure!(!all.is_empty(), "{} defines no providers", config.display());
     Ok(all)
 }
 
@@ -109,7 +113,7 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
 
 fn read(file: &Path, programs: &Path) -> Result<Vec<Provider>> {
     let ConfigFile { kind, mut providers } = serde_yaml::from_slice(&fs::read(file)?)?;
-    ensure!(kind == "CredentialProviderConfig", "it is no CredentialProviderConfig");
+    ensure!(kind == "CredentialProviderConfig", "kind must be CredentialProviderConfig");
     for Provider { name, api_version, match_images, program, .. } in &mut providers {
         let version = api_version.strip_prefix("credentialprovider.kubelet.k8s.io/");
         ensure!(matches!(version, Some("v1" | "v1beta1" | "v1alpha1")), "{api_version} is not supported");
@@ -118,7 +122,7 @@ fn read(file: &Path, programs: &Path) -> Result<Vec<Provider>> {
         *program = programs.join(name);
         let runs =
             program.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0);
-        ensure!(runs, "{} is no program", program.display());
+        ensure!(runs, "{} is not an executable file", program.display());
     }
     Ok(providers)
 }
@@ -145,7 +149,8 @@ impl Provider {
             }
             Ok(entries)
         };
-        let entries = tokio::time::timeout(ANSWER_WITHIN, entries).await.context("no answer in time")??;
+        let entries =
+            tokio::time::timeout(ANSWER_WITHIN, entries).await.context("credential provider timed out")??;
         Ok(fitting(entries.unwrap_or_default(), repository))
     }
 
@@ -172,7 +177,7 @@ impl Provider {
             .filter(|answer| {
                 answer.kind == "CredentialProviderResponse" && answer.api_version == self.api_version
             })
-            .ok_or_else(|| anyhow!("its answer is no CredentialProviderResponse of {}", self.api_version))
+            .ok_or_else(|| anyhow!("the output is not a CredentialProviderResponse of {}", self.api_version))
     }
 }
 
@@ -189,7 +194,7 @@ impl Kept {
 async fn output(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let (mut pipe, mut bytes) = (pipe.ok_or(io::ErrorKind::BrokenPipe)?.take(OUTPUT_BYTES), Vec::new());
     pipe.read_to_end(&mut bytes).await?;
-    if pipe.limit() == 0 { Err(io::Error::other("it prints too much")) } else { Ok(bytes) }
+    if pipe.limit() == 0 { Err(io::Error::other("the provider's output is too large")) } else { Ok(bytes) }
 }
 
 #[cfg(test)]
@@ -240,14 +245,14 @@ mod tests {
     #[tokio::test]
     async fn what_is_wrong_with_a_provider_is_said() {
         for (more, expected) in [
-            (json!({ "name": "absent" }), "/bin/absent is no program"),
+            (json!({ "name": "absent" }), "/bin/absent is not an executable file"),
             (json!({ "name": "../bin/sh" }), "is a path"),
             (json!({ "apiVersion": "v2" }), "v2 is not supported"),
             (json!({ "matchImages": [] }), "has no matchImages"),
             (json!({ "tokenAttributes": {} }), "tokenAttributes"),
             (json!({ "args": ["-c", "echo no role >&2; exit 3"] }), "3: no role"),
-            (json!({ "args": ["-c", "echo '\"sesame\"'"] }), "no CredentialProviderResponse"),
-            (json!({ "args": ["-c", "exec yes"] }), "prints too much"),
+            (json!({ "args": ["-c", "echo '\"sesame\"'"] }), "not a CredentialProviderResponse"),
+            (json!({ "args": ["-c", "exec yes"] }), "output is too large"),
         ] {
             let asked = async { shell(more)?.credentials("1.ecr.eu.test/a", Duration::ZERO).await };
             let said = format!("{:#}", asked.await.unwrap_err());
@@ -259,6 +264,6 @@ mod tests {
     async fn a_provider_that_hangs_is_given_up() {
         let provider = shell(json!({ "args": ["-c", "exec sleep 100"] })).unwrap();
         let error = provider.credentials("1.ecr.eu.test/a", Duration::ZERO).await.unwrap_err();
-        assert_eq!(error.to_string(), "no answer in time");
+        assert_eq!(error.to_string(), "credential provider timed out");
     }
 }

@@ -163,12 +163,12 @@ impl Worker {
         };
         let mut seen = match look(&shared.cri, document.uid(), &shared.around.logs, &mut self.exited).await {
             Ok(seen) => seen,
-            Err(error) => return stalled("runtime does not answer", &error),
+            Err(error) => return stalled("failed to read the pod's state from the runtime", &error),
         };
         if !self.received
             && let Err(error) = self.receive(pods, &self.working_copy(&desired), &seen).await
         {
-            return stalled("admission waits for the Node", &error);
+            return stalled("failed to get the Node for pod admission", &error);
         }
         self.follow(document);
         self.allocate(document);
@@ -189,7 +189,7 @@ impl Worker {
             };
         }
         for action in &plan.actions {
-            tracing::debug!(pod = pod.name(), namespace = pod.namespace(), ?action, "next step");
+            tracing::debug!(pod = pod.name(), namespace = pod.namespace(), ?action, "executing action");
             // What comes after a step that failed was planned for a world where it didn't.
             if !execute(self, pod, &seen, action).await {
                 return Round::Wait(AFTER_FAILURE);
@@ -330,14 +330,14 @@ impl Worker {
     async fn remove_traces(&mut self, pod: &Pod, seen: &Observed) -> bool {
         for sandbox in &seen.sandboxes {
             if let Err(error) = self.shared.cri.remove_pod_sandbox(&sandbox.id).await {
-                tracing::warn!(pod = pod.name(), %error, "sandbox stays for now");
+                tracing::warn!(pod = pod.name(), %error, "failed to remove sandbox; will retry");
                 return false;
             }
         }
         // Containers whose sandbox went before them.
         for one in &seen.containers {
             if let Err(error) = self.shared.cri.remove_container(&one.id).await {
-                tracing::debug!(pod = pod.name(), %error, "container is already gone");
+                tracing::debug!(pod = pod.name(), %error, "failed to remove container; it may already be removed");
             }
         }
         self.shared.cluster.forget_pod(pod.uid());
@@ -353,11 +353,11 @@ impl Worker {
         match removed.await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
-                tracing::warn!(pod = pod.name(), %error, "the pod's folder stays for now");
+                tracing::warn!(pod = pod.name(), %error, "failed to remove the pod's directory; will retry");
                 false
             }
             Err(error) => {
-                tracing::warn!(pod = pod.name(), %error, "removing the pod's folder broke off");
+                tracing::warn!(pod = pod.name(), %error, "failed to join the task that removes the pod's directory");
                 false
             }
         }

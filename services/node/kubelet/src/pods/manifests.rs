@@ -41,7 +41,9 @@ impl Manifests {
             if *known != text {
                 match parse(&text, &self.node) {
                     Ok(parsed) => *pod = Some(Arc::new(parsed)),
-                    Err(why) => tracing::warn!(file = %path.display(), why, "not a valid static pod"),
+                    Err(why) => {
+                        tracing::warn!(file = %path.display(), why, "failed to parse static pod manifest")
+                    }
                 }
                 *known = text;
             }
@@ -80,7 +82,7 @@ fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
 
 /// What no API server has checked, and the node relies on: names become paths.
 fn check(pod: &Pod) -> Result<(), String> {
-    let spec = pod.spec().filter(|spec| !spec.containers.is_empty()).ok_or("it has no containers")?;
+    let spec = pod.spec().filter(|spec| !spec.containers.is_empty()).ok_or("the pod has no containers")?;
     let volumes = spec.volumes.as_deref().unwrap_or_default();
     let parts = pod.containers().map(|(_, one)| &one.name).chain(volumes.iter().map(|one| &one.name));
     for name in parts.chain(&pod.metadata.namespace).map(String::as_str).chain([pod.name()]) {

@@ -33,7 +33,7 @@ impl Pods {
                 errors.extend(self.create_mirror(&pod).await.err().map(|error| chain(&error)));
             }
             for error in errors.iter().filter(|error| !reported.contains(*error)) {
-                tracing::warn!(error, "the cluster does not show a static pod as it is");
+                tracing::warn!(error, "failed to sync mirror pod");
             }
             reported = errors;
         }

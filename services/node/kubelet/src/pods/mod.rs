@@ -137,7 +137,7 @@ impl Pods {
                 Ok(watcher::Event::Apply(pod)) => self.apply(pod),
                 Ok(watcher::Event::Delete(pod)) => self.lose(pod),
                 Err(error) => {
-                    tracing::warn!(error = chain(&error), "watch of pods starts again");
+                    tracing::warn!(error = chain(&error), "failed to watch pods; restarting the watch");
                     failures = SLOWEST.min(failures + 1);
                     tokio::time::sleep(
                         (WATCH_AGAIN_AFTER * failures).mul_f32(0.5 + rand::random::<f32>() / 2.0),

@@ -96,7 +96,7 @@ impl Pods {
                 let (pods, uid) = (self.clone(), uid.clone());
                 self.shared.tasks.spawn(async move {
                     if let Err(error) = pods.remove_orphan(&uid).await {
-                        tracing::warn!(uid, %error, "a pod that nobody wants stays for now");
+                        tracing::warn!(uid, %error, "failed to remove orphaned pod; will retry");
                     }
                     pods.table.lock().orphans.remove(&uid);
                 });
@@ -106,7 +106,7 @@ impl Pods {
 
     /// A pod in the runtime whose document went while we were away.
     async fn remove_orphan(&self, uid: &str) -> Result<(), CriError> {
-        tracing::info!(uid, "removing a pod that the cluster no longer knows");
+        tracing::info!(uid, "removing orphaned pod");
         let cri = &self.shared.cri;
         let labels = HashMap::from([(label::POD_UID.to_owned(), uid.to_owned())]);
         let (sandboxes, containers) =
@@ -121,7 +121,7 @@ impl Pods {
             cri.remove_pod_sandbox(&sandbox.id).await?;
         }
         if let Err(error) = self.shared.cgroups.remove_orphan(uid) {
-            tracing::warn!(uid, %error, "the cgroup of a pod that is gone stays");
+            tracing::warn!(uid, %error, "failed to remove the cgroup of an orphaned pod");
         }
         Ok(())
     }

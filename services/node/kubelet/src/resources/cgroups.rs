@@ -282,7 +282,7 @@ fn make_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
         for controller in ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"] {
             // Which ones there are differs from kernel to kernel: each is asked for alone.
             if let Err(cause) = write(&folder.join("cgroup.subtree_control"), &format!("+{controller}")) {
-                tracing::debug!(folder = %folder.display(), controller, %cause, "controller is not passed on");
+                tracing::debug!(folder = %folder.display(), controller, %cause, "failed to enable cgroup controller");
             }
         }
         folder.push(step);
@@ -296,7 +296,7 @@ fn kill_below(folder: &Path) {
     // Those of another process namespace read as 0, which would be our own group.
     for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
         let killed = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
-        tracing::info!(pid, ?killed, cgroup = %folder.display(), "a process outlived its pod");
+        tracing::info!(pid, ?killed, cgroup = %folder.display(), "killing a process left in a pod's cgroup");
     }
     let below = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     below.filter(|path| path.is_dir()).for_each(|path| kill_below(&path));

@@ -104,7 +104,7 @@ impl Access {
         else {
             return Err((
                 StatusCode::INTERNAL_SERVER_ERROR,
-                "Authorization error: the API server gave no review".into(),
+                "Authorization error: failed to get a review from the API server".into(),
             ));
         };
         let mut verdicts = self.verdicts.lock();

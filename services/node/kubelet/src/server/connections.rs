@@ -47,7 +47,7 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of descriptors, most likely: others must end first.
-                tracing::warn!(%error, "kubelet's server does not accept");
+                tracing::warn!(%error, "failed to accept a connection on the kubelet's port");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -60,7 +60,7 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
             let _ = stream.set_nodelay(true);
             let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
             let Ok(Ok(stream)) = handshake else {
-                tracing::debug!(%peer, "no TLS with this client");
+                tracing::debug!(%peer, "failed to complete TLS handshake");
                 return;
             };
             let caller = stream.get_ref().1.peer_certificates().and_then(|chain| caller(chain.first()?));
@@ -84,7 +84,7 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
             let served = builder
                 .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
             if let Err(error) = served.await {
-                tracing::debug!(%peer, %error, "connection broke off");
+                tracing::debug!(%peer, %error, "failed to serve connection");
             }
         });
     }
@@ -126,7 +126,7 @@ impl ResolvesServerCert for Newest {
         match certified() {
             Ok(certified) => Some(Arc::new(certified)),
             Err(error) => {
-                tracing::warn!(%error, "the kubelet's serving certificate is not usable");
+                tracing::warn!(%error, "failed to load the kubelet's serving certificate");
                 None
             }
         }

@@ -46,13 +46,13 @@ const LOG_QUEUE: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    #[error("cannot listen on {address} for the kubelet")]
+    #[error("failed to listen on {address} for the kubelet")]
     Listen {
         address: std::net::SocketAddr,
         #[source]
         cause: io::Error,
     },
-    #[error("the CA of the kubelet's clients is not usable")]
+    #[error("failed to load the kubelet's client CA")]
     ClientCa(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -219,7 +219,7 @@ async fn container_logs(
                 read.push_front(Rest { path, from });
             }
             (Ok(_), None) => {}
-            (Err(error), _) => tracing::debug!(path = %path.display(), %error, "log is not readable"),
+            (Err(error), _) => tracing::debug!(path = %path.display(), %error, "failed to read log"),
         }
     });
     if let Ok(upgrade) = upgrade {
@@ -468,7 +468,7 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
             base_net::relay(client, stream).await
         };
         if let Err(error) = relayed.await {
-            tracing::debug!(%error, "SPDY relay broke off");
+            tracing::debug!(%error, "failed to relay SPDY connection");
         }
     });
     let mut response = Response::builder()

@@ -66,7 +66,7 @@ pub struct Upgraded {
 /// Asks the streaming server at `url` (`http://127.0.0.1:PORT/PATH`) for SPDY, offering `protocols`.
 pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<Upgraded> {
     let refused = |what: String| io::Error::other(format!("streaming server: {what}"));
-    let uri: http::Uri = url.parse().map_err(|error| refused(format!("{url:?} is no URL: {error}")))?;
+    let uri: http::Uri = url.parse().map_err(|error| refused(format!("invalid URL {url:?}: {error}")))?;
     let authority = uri.authority().ok_or_else(|| refused(format!("{url:?} has no host")))?.to_string();
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let mut request = format!(
@@ -86,17 +86,17 @@ pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<Upgraded> {
                 break at + 4;
             }
             if buffer.len() > HEAD_BYTES {
-                return Err(refused("its answer has no end".to_owned()));
+                return Err(refused("response head is too large".to_owned()));
             }
             if stream.read_buf(&mut buffer).await? == 0 {
-                return Err(refused("it hung up".to_owned()));
+                return Err(refused("connection closed before the response".to_owned()));
             }
         };
         let head = String::from_utf8_lossy(&buffer.split_to(end)).into_owned();
         let mut lines = head.lines();
         let status = lines.next().unwrap_or_default().to_owned();
         if status.split(' ').nth(1) != Some("101") {
-            return Err(refused(format!("no upgrade: {status}")));
+            return Err(refused(format!("upgrade rejected: {status}")));
         }
         let protocol = lines.filter_map(|line| line.split_once(':'));
         let protocol = protocol.filter(|(name, _)| name.eq_ignore_ascii_case("x-stream-protocol-version"));
@@ -105,7 +105,7 @@ pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<Upgraded> {
     };
     match tokio::time::timeout(DIAL_TIMEOUT, exchange).await {
         Ok(result) => result,
-        Err(_) => Err(refused("no answer".to_owned())),
+        Err(_) => Err(refused("timed out waiting for the response".to_owned())),
     }
 }
 
@@ -194,7 +194,7 @@ impl Receiver {
             let flags = fields.get_u8();
             let length = usize::try_from(fields.get_uint(3)).unwrap_or(usize::MAX);
             if length > MAX_FRAME_BYTES {
-                return Err(io::Error::other(format!("a frame of {length} bytes is not SPDY")));
+                return Err(io::Error::other(format!("SPDY frame of {length} bytes is too large")));
             }
             let mut body = vec![0; length];
             self.from.read_exact(&mut body).await?;

@@ -180,7 +180,7 @@ pub async fn command(socket: WebSocket, url: &str, wanted: Wanted, words: Option
     };
     let result: io::Result<()> = result.await;
     if let Err(error) = result {
-        tracing::debug!(%error, "streams broke off");
+        tracing::debug!(%error, "failed to relay command streams");
         let status = serde_json::json!({
             "metadata": {}, "status": "Failure", "message": error.to_string(), "reason": "InternalError", "code": 500,
         });
@@ -373,7 +373,7 @@ pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
     };
     let result: io::Result<()> = result.await;
     if let Err(error) = result {
-        tracing::debug!(%error, "port-forward broke off");
+        tracing::debug!(%error, "failed to relay port-forward");
     }
     close(client, messages).await;
 }
@@ -447,7 +447,7 @@ pub async fn tunnel(socket: WebSocket, url: &str) {
     };
     let result: io::Result<()> = result.await;
     if let Err(error) = result {
-        tracing::debug!(%error, "tunnelled port-forward broke off");
+        tracing::debug!(%error, "failed to relay tunneled port-forward");
     }
     close(client, messages).await;
 }
@@ -524,7 +524,7 @@ async fn input(
 /// The runtime takes no more. That is no end of the session: what a command said last, and how it ended, may still
 /// be on its way out.
 async fn drain(messages: &mut FromClient, error: io::Error) {
-    tracing::debug!(%error, "the runtime takes no more input");
+    tracing::debug!(%error, "failed to send input to the runtime");
     while next_binary(messages).await.is_some() {}
 }
 
@@ -536,7 +536,7 @@ async fn next_binary(messages: &mut FromClient) -> Option<Bytes> {
             Ok(Message::Close(_)) => return None,
             Ok(Message::Text(_) | Message::Ping(_) | Message::Pong(_)) => {}
             Err(error) => {
-                tracing::debug!(%error, "the client broke off");
+                tracing::debug!(%error, "failed to read from the client");
                 return None;
             }
         }

@@ -63,8 +63,8 @@ mod tests {
             (10, 1500, Some(50), "still since then"),
             (25, 1650, Some(10), "since second 10"),
             (26, 1820, Some(20), "not over one second"),
-            (27, 5, None, "the cgroup was made anew"),
-            (500, 900, None, "nobody has asked for long"),
+            (27, 5, None, "the cgroup was recreated"),
+            (500, 900, None, "the last reading is too old"),
         ] {
             let found = rates.update([("a", cpu_ns)].into_iter(), Duration::from_secs(second));
             assert_eq!(found.get("a").copied(), expected, "{why}");

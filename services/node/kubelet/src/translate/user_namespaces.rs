@@ -21,9 +21,8 @@ pub fn of(pod_folder: &Path) -> Result<UserNamespace, String> {
     let _alone = CHOOSING.lock();
     let host_id = match first_id(pod_folder) {
         Some(known) => known,
-        None => {
-            choose(pod_folder).map_err(|cause| format!("no ids for the pod's user namespace: {cause:#}"))?
-        }
+        None => choose(pod_folder)
+            .map_err(|cause| format!("failed to allocate IDs for the pod's user namespace: {cause:#}"))?,
     };
     let ids = vec![IdMapping { host_id, container_id: 0, length: LENGTH }];
     Ok(UserNamespace { mode: NamespaceMode::Pod.into(), uids: ids.clone(), gids: ids })
@@ -34,7 +33,7 @@ fn choose(pod_folder: &Path) -> Result<u32, Box<dyn std::error::Error>> {
     let pods = std::fs::read_dir(pod_folder.join(".."))?;
     let taken: BTreeSet<u32> = pods.flatten().filter_map(|pod| first_id(&pod.path())).collect();
     let free = (1..u32::MAX / LENGTH).map(|index| index * LENGTH).find(|first| !taken.contains(first));
-    let free = free.ok_or("all are taken")?;
+    let free = free.ok_or("all ID ranges are in use")?;
     base_files::write_private(&pod_folder.join(FILE), free.to_string().as_bytes())?;
     Ok(free)
 }

@@ -75,7 +75,7 @@ async fn grows(rig: &Rig, driver: &Driver) {
     rig.until(&claim, "/status/capacity/storage", "2Gi").await;
     assert!(driver.heard("expand to 2 GiB") > 0);
     assert_eq!(rig.field(&claim, "/status/conditions/0").await, Value::Null);
-    assert!(driver.heard("publish for first") > 1, "it is published again, as the driver asks");
+    assert!(driver.heard("publish for first") > 1, "the volume is republished, as the driver requires");
 }
 
 async fn serves_inline_volumes(rig: &Rig, driver: &Driver) {
@@ -98,13 +98,16 @@ async fn is_cleaned_up_after_a_restart(rig: &mut Rig, driver: &Driver, uid: &str
         .unwrap();
     driver.lies.store(true, Ordering::SeqCst);
     rig.restart(json!({})).await;
-    rig.eventually("a whole clean-up has met the mount", async || driver.heard("lie") > 1).await;
+    rig.eventually("a full cleanup has run while the volume is still mounted", async || {
+        driver.heard("lie") > 1
+    })
+    .await;
     assert_eq!(driver.heard("unstage"), 0);
     assert!(rig.field(NODE, "/status/volumesInUse/0").await.is_string(), "it must not be detached");
 
     driver.lies.store(false, Ordering::SeqCst);
     let left = [format!("pods/{uid}"), format!("logs/pods/default_first_{uid}")];
-    rig.eventually("the pod's folders go", async || {
+    rig.eventually("the pod's directories are removed", async || {
         !left.iter().any(|one| rig.config.root_dir.join(one).exists())
     })
     .await;

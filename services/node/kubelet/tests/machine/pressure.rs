@@ -22,7 +22,7 @@ pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &Rig) {
     let own = [("io.kubernetes.pod.uid".to_owned(), uid)];
     let freed =
         async || !log.exists() && rig.cri.list_containers(own.clone().into()).await.unwrap().is_empty();
-    rig.eventually("its log and its container go", freed).await;
+    rig.eventually("its log and container are removed", freed).await;
 }
 
 /// Leaves the pod `critical` running.
@@ -105,7 +105,7 @@ async fn says_when_it_ends(rig: &Rig, name: &str, class: &str, takes_s: &str) {
         json!({ "command": ["sh", "-c", script], "volumeMounts": [{ "name": "v", "mountPath": "/v" }] }),
     )
     .await;
-    rig.eventually("it listens for its signal", async || folder.join(name).exists()).await;
+    rig.eventually("the signal handler is installed", async || folder.join(name).exists()).await;
 }
 
 async fn failed(rig: &Rig, name: &str, reason: &str, words: &str) -> Value {

@@ -97,7 +97,11 @@ impl Rig {
     pub async fn eventually(&self, what: &str, holds: impl AsyncFn() -> bool) {
         let started = Instant::now();
         while !holds().await {
-            assert!(started.elapsed() < PATIENCE, "never: {what}\n{}", self.warnings().await);
+            assert!(
+                started.elapsed() < PATIENCE,
+                "timed out waiting until: {what}\n{}",
+                self.warnings().await
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         println!("after {} ms: {what}", started.elapsed().as_millis());

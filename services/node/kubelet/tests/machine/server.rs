@@ -108,19 +108,22 @@ pub async fn a_collector_finds_logs_in_var_log(rig: &Rig) {
     );
     let script =
         format!("cat /var/log/{link} /var/log/{file} /own/{link} /own/{file} | grep -c 'stdout F ahoy'");
-    rig.eventually("the line is read in every way", async || rig.sh("collector", &script).await == "4").await;
+    rig.eventually("the line is readable through all four paths", async || {
+        rig.sh("collector", &script).await == "4"
+    })
+    .await;
     assert!(rig.sh("collector", "touch /var/log/pods/x").await.contains("Read-only"));
     assert_eq!(
         std::fs::read_dir("/var/log/pods").unwrap().count(),
         0,
-        "the machine's own folder stays empty"
+        "the host's own directory stays empty"
     );
 
     let link = rig.config.root_dir.join("logs").join(link);
     std::fs::remove_file(&link).unwrap();
-    rig.eventually("a missing link is made", async || link.exists()).await;
+    rig.eventually("a missing link is recreated", async || link.exists()).await;
     rig.delete_pod("collector").await;
-    rig.eventually("the link goes with the log", async || !link.is_symlink()).await;
+    rig.eventually("the link is removed with the log", async || !link.is_symlink()).await;
 }
 
 pub async fn a_large_log_is_rotated(rig: &Rig) {
@@ -133,9 +136,9 @@ pub async fn a_large_log_is_rotated(rig: &Rig) {
         let (_, log) = get(rig, API_SERVER, "/containerLogs/default/talker/main").await;
         log.contains("after\n") && log.len() < 1 << 20
     };
-    rig.eventually("the log goes on in it", goes_on).await;
+    rig.eventually("logging continues in the new file", goes_on).await;
     rig.delete_pod("talker").await;
-    rig.eventually("the logs go with the pod", async || !folder.exists()).await;
+    rig.eventually("the logs are removed with the pod", async || !folder.exists()).await;
 }
 
 /// The status code and the body.

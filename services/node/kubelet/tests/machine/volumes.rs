@@ -35,7 +35,7 @@ pub async fn claims_keep_their_data_until_it_is_to_be_deleted(rig: &Rig) {
     rig.api.call(http::Method::DELETE, &format!("{claims}/data"), None).await.unwrap();
     rig.create_pod_with("astray", rig.claim("far", local(json!(disk), "Filesystem", "n2")).await).await;
     rig.until_warned("node affinity of PV far").await;
-    assert_eq!(rig.sh("reader", "cat /v/table").await, "rows", "nothing is deleted under a pod");
+    assert_eq!(rig.sh("reader", "cat /v/table").await, "rows", "data is not deleted while a pod uses it");
     let folder = rig.config.root_dir.join("local-path").join(&provisioned);
     assert!(folder.exists());
     tokio::join!(rig.delete_pod("reader"), rig.delete_pod("astray"));
@@ -83,7 +83,7 @@ pub async fn mounts_show_what_they_should_and_no_more(rig: &Rig) {
     ] {
         assert_eq!(rig.sh("mounts", script).await, expected, "{script}");
     }
-    rig.until_warned("mounting its subPath \"out\"").await;
+    rig.until_warned("failed to mount subPath \"out\"").await;
     tokio::join!(rig.delete_pod("mounts"), rig.delete_pod("escape"));
     assert!(host.join("part/inner/kept").exists(), "the machine keeps its mounts and its files");
 }

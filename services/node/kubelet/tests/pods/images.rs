@@ -86,7 +86,7 @@ pub async fn pulls_run_side_by_side_with_the_nodes_credentials(node: &Node) {
         node.gone(name).await;
     }))
     .await;
-    let asked: Value = node.shell("cat asked").parse().expect("one question for all pulls");
+    let asked: Value = node.shell("cat asked").parse().expect("the provider is called once for all pulls");
     assert_eq!(asked["kind"], "CredentialProviderRequest");
     assert!(names.iter().any(|name| asked["image"] == format!("eu.cloud.test/{name}")), "{asked}");
 }
@@ -118,7 +118,7 @@ pub async fn an_image_is_a_volume(node: &Node) {
     assert!(node.shell(&list).contains("View"));
     node.begin_deletion("reader", 0).await;
     node.gone("reader").await;
-    eventually("the view goes with its pod", async || node.shell(&list).is_empty()).await;
+    eventually("the view is removed with its pod", async || node.shell(&list).is_empty()).await;
 }
 
 /// Serves a version of `demo` as any image of `host`.

@@ -32,7 +32,7 @@ pub async fn containers_start_and_stop_in_order(node: &Node) {
         ],
     });
     let pod = node.run("order", spec).await;
-    assert!(condition(&pod, "Ready")["reason"].is_null(), "why it was not ready is taken back");
+    assert!(condition(&pod, "Ready")["reason"].is_null(), "the reason for being unready is cleared");
     let up = "first init second main post-start last";
     node.notes("order", up).await;
     node.begin_deletion("order", 1000).await;

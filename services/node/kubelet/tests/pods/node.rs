@@ -273,7 +273,7 @@ pub fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
 pub async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
     let since = Instant::now();
     while !holds().await {
-        assert!(since.elapsed() < PATIENCE, "never: {what}");
+        assert!(since.elapsed() < PATIENCE, "timed out waiting until: {what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

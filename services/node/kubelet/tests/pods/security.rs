@@ -129,7 +129,7 @@ pub async fn strict_groups_are_reported_or_refused(node: &Node) {
     } else {
         node.shows("strict", "/reason", "SupplementalGroupsPolicyNotSupported").await;
     }
-    eventually("the Node says which", async || {
+    eventually("the Node reports whether the policy is supported", async || {
         let told = node.api.get("/api/v1/nodes/n1").await.unwrap_or_default();
         told["status"]["features"]["supplementalGroupsPolicy"] == is_able
     })

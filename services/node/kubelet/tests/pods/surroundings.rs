@@ -32,7 +32,7 @@ pub async fn a_host_path_is_waited_for_until_it_has_its_type(node: &Node) {
     );
     let mounts = paths.map(|(name, _)| json!({ "name": name, "mountPath": format!("/{name}") }));
     node.create("typed", idle(json!({ "volumeMounts": mounts }), json!({ "volumes": volumes }))).await;
-    eventually("the folder is refused", async || node.api.has_event("typed is not a file").await).await;
+    eventually("the directory is rejected", async || node.api.has_event("typed is not a file").await).await;
     node.shell("rmdir typed; echo now > typed");
     node.ready("typed").await;
     assert_eq!(node.exec("typed", "cat /made /typed").await, "now");

@@ -29,18 +29,18 @@ pub async fn one_blow_after_another(node: &Node) {
         println!("survived {by} at {:?}", since.elapsed());
     };
     containerd_is_killed(node).await;
-    untouched("the end of containerd").await;
+    untouched("a containerd kill").await;
     the_kubelet_is_killed_in_every_phase(node).await;
     for round in 0..std::env::var(KILL_ROUNDS).map_or(0, |rounds| rounds.parse().unwrap()) {
         the_kubelet_is_killed_at_any_moment(node, round).await;
     }
-    untouched("ends of the kubelet").await;
+    untouched("kubelet kills").await;
     the_api_server_is_away_for_an_hour(node).await;
-    untouched("an hour alone").await;
+    untouched("an hour-long API server outage").await;
     the_clock_is_set_back_while_the_disk_is_full(node).await;
     untouched("clock and disk").await;
     tokio::join!(a_container_hangs(node), a_sandbox_dies(node), the_runtime_loses_a_task(node));
-    untouched("its neighbours' troubles").await;
+    untouched("failures of other pods").await;
 }
 
 async fn containerd_is_killed(node: &Node) {
@@ -168,8 +168,10 @@ async fn the_api_server_is_away_for_an_hour(node: &Node) {
 async fn the_clock_is_set_back_while_the_disk_is_full(node: &Node) {
     node.shell("! head -c 16M /dev/zero > kubelet/pods/bystander/filler");
     node.create("no-room", idle(json!({}), json!({}))).await;
-    node.until("no-room", "told of the disk", |pod| pod["status"].to_string().contains("No space left"))
-        .await;
+    node.until("no-room", "reporting the full disk", |pod| {
+        pod["status"].to_string().contains("No space left")
+    })
+    .await;
     // Its next try is due in an hour, by this clock.
     node.clock.ahead.lock().0 = SignedDuration::ZERO;
     node.shell("rm kubelet/pods/bystander/filler");
@@ -212,7 +214,7 @@ async fn a_sandbox_dies(node: &Node) {
     node.notes("homeless", "init up term init up").await;
     let new = node.shows("homeless", "/containerStatuses/0/restartCount", 1).await;
     assert_eq!(new["status"]["podIPs"], json!([{ "ip": new["status"]["podIP"] }]));
-    eventually("its old address is given back", async || !address.exists()).await;
+    eventually("its old address is released", async || !address.exists()).await;
     remove(node, "homeless").await;
 }
 

@@ -73,9 +73,12 @@ pub type Peers = BTreeMap<String, Peer>;
 pub enum UnderlayError {
     #[error("no interface has this node's address {0}")]
     NoUplink(IpAddr),
-    #[error("no VXLAN device can be made: this kernel lacks CONFIG_VXLAN, or UDP port {PORT} is taken ({0})")]
+    #[error(
+        "failed to create the VXLAN device: this kernel lacks CONFIG_VXLAN, or UDP port {PORT} is in use \
+     ({0})"
+    )]
     NoVxlan(String),
-    #[error("this node has an IPv6 pod range and its kernel no IPv6 (CONFIG_IPV6)")]
+    #[error("this node has an IPv6 pod CIDR, but its kernel does not support IPv6 (CONFIG_IPV6)")]
     NoIpv6,
     #[error(transparent)]
     Command(#[from] CommandError),
@@ -201,7 +204,7 @@ impl Underlay {
             reach.round = self.round;
             changed |= self.mode == Mode::Auto && (reach.by_vxlan, reach.tries_vxlan) != before;
             if self.mode == Mode::Auto && reach.by_vxlan != before.0 {
-                info!(node = name, vxlan = reach.by_vxlan, "found a way to a node's pods");
+                info!(node = name, vxlan = reach.by_vxlan, "changed the transport to a node's pods");
                 reach.measure_at = 0;
             }
             if !silent.contains(&to) && reach.measure_at <= self.round {
@@ -218,7 +221,7 @@ impl Underlay {
             let Ok(Some(size)) = size else { continue };
             let mtu = (size < most).then_some(size.into());
             if std::mem::replace(&mut reach.mtu, mtu) != mtu {
-                info!(node = name, mtu = size, "measured the path to a node's pods");
+                info!(node = name, mtu = size, "measured the path MTU to a node's pods");
                 changed = true;
             }
         }

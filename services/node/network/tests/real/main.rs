@@ -50,7 +50,7 @@ async fn nodes_get_namespaces_that_reach_each_other_and_nothing_stays_behind() {
     assert!(said.contains("node run --config"), "{said}");
     assert!(!std::path::Path::new("/mnt/hidden").exists(), "the node's mounts reached the machine");
     let waited = tokio::time::timeout(Duration::from_millis(300), first.wait()).await;
-    assert!(waited.is_err(), "the node ended by itself");
+    assert!(waited.is_err(), "the node exited unexpectedly");
 
     // A killed run: nobody stops the node, the next start sweeps it.
     drop(first);

@@ -183,19 +183,24 @@ fn a_network_that_drops_pods_packets_is_crossed_by_vxlan_or_reported() {
             add rule ip cloud check iif eth0 ip saddr 10.244.0.0/16 drop'",
         );
     }
-    until("a way is found", || one.probe(brief) & two.probe(brief));
+    until("a working transport is found", || one.probe(brief) & two.probe(brief));
     assert!(way(&one).contains("roadstead-vx"));
     one.underlay = underlay(&one.host, &one.own, Mode::Auto);
     one.apply();
-    assert!(one.probe(PATIENCE), "a restart keeps the way");
+    assert!(one.probe(PATIENCE), "a restart must keep the transport");
 
     two.host.sh("nft add rule ip cloud check udp dport 4789 drop");
-    until("the pair is reported", || !one.probe(brief) && one.underlay.unreachable() == ["other"]);
+    until("the peer is reported as unreachable", || {
+        !one.probe(brief) && one.underlay.unreachable() == ["other"]
+    });
     for _ in 0..13 {
-        assert!(!one.probe(brief) && way(&one).contains("roadstead-vx"), "the search moved pods' packets");
+        assert!(
+            !one.probe(brief) && way(&one).contains("roadstead-vx"),
+            "probing changed the route of pod traffic"
+        );
     }
     two.host.sh("nft delete table ip cloud");
-    until("the report ends", || one.probe(brief) && one.underlay.unreachable().is_empty());
+    until("the peer is reachable again", || one.probe(brief) && one.underlay.unreachable().is_empty());
 }
 
 #[test]
@@ -237,7 +242,7 @@ fn a_node_without_vxlan_says_so_or_does_without() {
     let new =
         |mode| host.block_on(Underlay::new([127, 0, 0, 1].into(), mode, "10.244.0.0/16".parse().unwrap()));
     let said = new(Mode::Vxlan).unwrap_err().to_string();
-    assert!(said.contains("CONFIG_VXLAN, or UDP port 4789 is taken") && !said.contains('\n'), "{said}");
+    assert!(said.contains("CONFIG_VXLAN, or UDP port 4789 is in use") && !said.contains('\n'), "{said}");
     assert_eq!(new(Mode::Auto).unwrap().pod_mtu(), 65535);
 }
 
@@ -261,7 +266,7 @@ fn neither_a_pod_nor_a_neighbour_sends_under_a_pods_address() {
         }
         let mut first = [0];
         socket.recv(&mut first).unwrap();
-        assert_eq!(&first, b"t", "{forged} was believed");
+        assert_eq!(&first, b"t", "a packet with the spoofed source {forged} was delivered");
     }
 }
 
@@ -280,8 +285,8 @@ fn a_path_that_swallows_large_packets_is_measured() {
         transfer(&one.pod, &two.pod, "10.244.2.2", 1 << 18);
         one.underlay = underlay(&one.host, &one.own, mode);
         one.apply();
-        assert!(way(&one).contains(mtu), "a restart keeps what was measured");
+        assert!(way(&one).contains(mtu), "a restart must keep the measured MTU");
         network.sh("ip link set n1 mtu 1500");
-        until("the path is wide again", || one.probe(brief) && !way(&one).contains("mtu"));
+        until("the MTU limit is removed", || one.probe(brief) && !way(&one).contains("mtu"));
     }
 }

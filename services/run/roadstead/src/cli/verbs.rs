@@ -486,11 +486,12 @@ pub enum Token {
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {
-    Role::parse(text).ok_or_else(|| "one of provider, admin, developer, viewer".to_owned())
+    Role::parse(text).ok_or_else(|| "must be one of provider, admin, developer, viewer".to_owned())
 }
 
 fn parse_state(text: &str) -> Result<OperationState, String> {
-    OperationState::parse(text).ok_or_else(|| "one of running, succeeded, failed, cancelled".to_owned())
+    OperationState::parse(text)
+        .ok_or_else(|| "must be one of running, succeeded, failed, cancelled".to_owned())
 }
 
 pub(super) fn parse_replicas(text: &str) -> Result<u8, String> {
@@ -498,13 +499,13 @@ pub(super) fn parse_replicas(text: &str) -> Result<u8, String> {
         "1" => Ok(1),
         "3" => Ok(3),
         "5" => Ok(5),
-        _ => Err("a cluster has 1, 3 or 5".to_owned()),
+        _ => Err("a cluster must have 1, 3 or 5 replicas".to_owned()),
     }
 }
 
 fn parse_size(text: &str) -> Result<u32, String> {
     let size = text.parse().ok().filter(|size| *size <= MAX_POOL_SIZE);
-    size.ok_or_else(|| format!("a pool has 0 to {MAX_POOL_SIZE} machines"))
+    size.ok_or_else(|| format!("a node pool must have 0 to {MAX_POOL_SIZE} machines"))
 }
 
 pub(super) fn parse_server(text: &str) -> Result<String, String> {
@@ -513,13 +514,13 @@ pub(super) fn parse_server(text: &str) -> Result<String, String> {
         || rest.contains('/')
         || rest.chars().any(|one| one.is_whitespace() || one.is_control())
     {
-        return Err("the address is https://HOST:PORT".to_owned());
+        return Err("the address must have the form https://HOST:PORT".to_owned());
     }
     Ok(format!("https://{rest}"))
 }
 
 fn parse_label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("a label is KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("a label must have the form KEY=VALUE")?;
     check_key(key)?;
     check_value(value)?;
     Ok((key.to_owned(), value.to_owned()))
@@ -527,7 +528,7 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 
 /// `90s`, `10m`, `1h`, `7d`; what has no unit is seconds.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no time; one is 90s, 10m or 1h");
+    let wrong = || format!("invalid duration {text:?}: expected a value such as 90s, 10m or 1h");
     let (number, unit) = match text.strip_suffix(['s', 'm', 'h', 'd']) {
         Some(number) => (number, &text[number.len()..]),
         None => (text, "s"),

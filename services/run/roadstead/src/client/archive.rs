@@ -46,13 +46,15 @@ pub(super) async fn history(fleet: &Fleet, command: History) -> Result<()> {
         History::RestorePoints { cluster, of, shown } => {
             let points = client.restore_points(&fleet.org(&of)?, &cluster).await?;
             if points.failing {
-                note("new changes cannot be archived at the moment; the log of the cluster's cell says why");
+                note("new changes currently cannot be backed up; see the log of the cluster's cell");
             }
             if points.incomplete {
-                note("incomplete: a restore could not be finished and is half done; restore again");
+                note(
+                    "incomplete: a restore could not finish and left a partial state; run the restore again",
+                );
             }
             if points.restoring {
-                note("restoring: a restore is under way");
+                note("restoring: a restore is in progress");
             }
             many(shown.output, &points.windows, &WINDOWS)
         }
@@ -61,7 +63,7 @@ pub(super) async fn history(fleet: &Fleet, command: History) -> Result<()> {
                 client.restore(&fleet.org(&of)?, &cluster, &RestoreCluster { point: to, with_rbac }).await?;
             if done.rbac_withheld > 0 {
                 note(&format!(
-                    "roles and bindings not restored: {}; --with-rbac restores them",
+                    "roles and bindings not restored: {}; use --with-rbac to restore them",
                     done.rbac_withheld
                 ));
             }
@@ -88,11 +90,11 @@ pub(super) async fn history(fleet: &Fleet, command: History) -> Result<()> {
             let mut kubeconfig: serde_json::Value = serde_yaml::from_str(&made.kubeconfig)?;
             let server = kubeconfig
                 .pointer_mut("/clusters/0/cluster/server")
-                .context("a kubeconfig without a server")?;
+                .context("the kubeconfig has no server")?;
             *server = format!("{}/history/{}", server.as_str().unwrap_or_default(), point.revision).into();
             raw(&serde_yaml::to_string(&kubeconfig)?)?;
             note(&format!(
-                "shows {point}; the certificate in it is your own, and works for the live cluster too"
+                "this kubeconfig shows {point}; its certificate is yours and also works for the live cluster"
             ));
             Ok(())
         }

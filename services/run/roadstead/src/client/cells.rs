@@ -17,8 +17,8 @@ use crate::service;
 /// Between two looks at what is left on a cell.
 const POLL: Duration = Duration::from_millis(250);
 
-const WAYS_OUT: &str = "unless its cells or its key come back: `cluster fork` such a cluster from its archive and \
-    `cluster delete` it, or `cell recover` it from a replica that is left";
+const WAYS_OUT: &str = "if such a cluster's cells or key do not come back, either run `cluster fork` to copy it from its backup \
+ and then `cluster delete`, or run `cell recover` on a remaining replica";
 
 const CELLS: Columns<CellInfo> = Columns {
     names: &["NAME", "STATE", "REACHABLE", "DISK", "REPLICAS", "LEADERS", "ID"],
@@ -43,7 +43,8 @@ const CELLS: Columns<CellInfo> = Columns {
 pub async fn cell(asked: Cell) -> Result<()> {
     let connection = &asked.connection;
     let Some(verb) = asked.verb else {
-        let config = asked.config.ok_or_else(|| Mistake::Usage("say what to do; see --help".to_owned()))?;
+        let config =
+            asked.config.ok_or_else(|| Mistake::Usage("a subcommand is required; see --help".to_owned()))?;
         return service::cell(&config, asked.clouds).await;
     };
     match verb {
@@ -54,7 +55,7 @@ pub async fn cell(asked: Cell) -> Result<()> {
         CellVerb::Replace { cell, wait } => evacuate(connection, &cell, CellState::Lost, false, &wait).await,
         CellVerb::Resume { cell } => {
             connect(connection)?.client.set_cell_state(&cell, CellState::Active).await?;
-            Ok(say(&format!("cell {cell} takes replicas and leaders again"))?)
+            Ok(say(&format!("cell {cell} accepts replicas and leaders again"))?)
         }
         CellVerb::Inspect(asked) => super::store::inspect(asked),
         CellVerb::Recover { config, clusters, force_new_group: _ } => recover(&config, &clusters).await,
@@ -91,14 +92,20 @@ async fn evacuate(
         }
         ensure!(
             began.elapsed() < wait.timeout,
-            "{line}; a replica moves once another cell can take it and most of its cluster's replicas answer"
+            "{line}; a replica can move only when another cell has room and most of its cluster's \
+             replicas are reachable"
         );
         if line != said {
             note(&line);
             said = line;
         }
         tokio::time::sleep(POLL).await;
-        cell = client.cells().await?.into_iter().find(|one| one.id == cell.id).context("the cell is gone")?;
+        cell = client
+            .cells()
+            .await?
+            .into_iter()
+            .find(|one| one.id == cell.id)
+            .context("the cell no longer exists")?;
     }
 }
 
@@ -106,11 +113,11 @@ async fn recover(config: &Path, clusters: &[TenantId]) -> Result<()> {
     let outcomes = fleet_cell::force_new_groups(&service::read_config(config)?, clusters).await;
     let mut failed = 0;
     for (cluster, outcome) in
-        clusters.iter().zip(outcomes.context("the cell must be stopped and its files whole")?)
+        clusters.iter().zip(outcomes.context("the cell must be stopped and its files must be intact")?)
     {
         match outcome {
             Ok(found) => say(&format!(
-                "cluster {cluster} goes on with {} objects in epoch {} when this cell is started",
+                "cluster {cluster} will continue with {} objects in epoch {} when this cell starts",
                 found.keys, found.epoch
             ))?,
             Err(error) => {

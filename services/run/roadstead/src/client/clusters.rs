@@ -276,5 +276,5 @@ pub(super) fn patch(change: LabelChange) -> LabelsPatch {
 }
 
 pub(super) fn nothing() -> anyhow::Error {
-    Mistake::Usage("nothing to change; give --name, --label or --remove-label".to_owned()).into()
+    Mistake::Usage("nothing to change; pass --name, --label or --remove-label".to_owned()).into()
 }

@@ -17,8 +17,8 @@ pub const UNAVAILABLE: u8 = 6;
 pub const READER_LEFT: u8 = 128 + 13;
 
 /// Shown below `--help`.
-pub const HELP: &str = "Exit codes: 0 done, 1 failed, 2 wrongly asked, 3 not found, 4 not allowed or not \
-                        signed in, 5 in conflict with what is there, 6 not reached or not done in time";
+pub const HELP: &str = "Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 forbidden or not signed in, 5 \
+ conflict, 6 unavailable or timed out";
 
 /// Found out here rather than by the manager.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ pub fn advice(error: &anyhow::Error) -> Option<&'static str> {
     // With a context somebody has said it already.
     let error = error.chain().next()?.downcast_ref::<ClientError>()?;
     match error.status() {
-        Some(401) => Some("the sign-in is wrong or over; sign in with `roadstead login URL`"),
+        Some(401) => Some("the credentials are invalid or expired; sign in with `roadstead login URL`"),
         _ => None,
     }
 }

@@ -45,7 +45,7 @@ pub fn stored() -> Result<Option<Stored>> {
             format!("{} is damaged; sign in again with `roadstead login URL`", path.display())
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+        Err(error) => Err(error).with_context(|| format!("failed to read {}", path.display())),
     }
 }
 
@@ -62,7 +62,8 @@ pub async fn login(asked: Login) -> Result<()> {
     let ca_file = asked.ca_file.clone().unwrap_or_else(|| Layout::new(&asked.data).fleet_ca());
     let ca_pem = std::fs::read_to_string(&ca_file).with_context(|| {
         format!(
-            "no CA certificate in {}; give the manager's with --ca-file (`roadstead up` keeps it in DIR/fleet-ca.pem)",
+            "no CA certificate in {}; pass the manager's CA certificate with --ca-file (`roadstead up` \
+             writes it to DIR/fleet-ca.pem)",
             ca_file.display()
         )
     })?;
@@ -95,8 +96,8 @@ pub async fn login(asked: Login) -> Result<()> {
         [only] => Some(only.organization.clone()),
         _ => None,
     };
-    let path =
-        path().ok_or_else(|| anyhow!("there is no HOME to keep the sign-in in; set ROADSTEAD_CONFIG"))?;
+    let path = path()
+        .ok_or_else(|| anyhow!("cannot store the session because HOME is not set; set ROADSTEAD_CONFIG"))?;
     let folder = path.parent().unwrap_or(Path::new("."));
     private_dir(folder)?;
     let kept = Stored { server: server.clone(), ca_pem, token, organization, expires_at };
@@ -113,11 +114,11 @@ pub async fn logout() -> Result<()> {
         match Client::new(&kept.server, &kept.ca_pem, &kept.token)?.sign_out().await {
             Ok(()) => {}
             Err(error) if error.status() == Some(401) => {}
-            Err(error) => note(&format!("the session ends by itself: {error}")),
+            Err(error) => note(&format!("failed to end the session, which will expire on its own: {error}")),
         }
     }
     if let Some(path) = path() {
-        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
     }
     Ok(say(&format!("signed out of {}", kept.server))?)
 }
@@ -131,7 +132,7 @@ pub async fn whoami(connection: &Connection, shown: &Shown) -> Result<()> {
         Output::Table => {
             say(&format!("{} at {}", name(&identity), fleet.client.server()))?;
             if identity.provider {
-                say("the provider: everything in every organisation")?;
+                say("operator: full access to every organization")?;
             } else {
                 let columns = Columns {
                     names: &["ORGANISATION", "ROLE"],
@@ -153,14 +154,14 @@ fn name(identity: &Identity) -> String {
             let role = if token.role == Role::Provider { "provider" } else { token.role.as_str() };
             format!("API token {} ({role})", token.id)
         }
-        (None, None) => "nobody".to_owned(),
+        (None, None) => "unknown user".to_owned(),
     }
 }
 
 /// The manager says the same for an unknown person and a wrong password; so do we.
 fn wrong_password(error: ClientError) -> anyhow::Error {
     if error.status() == Some(401) {
-        return anyhow::Error::from(error).context("email and password do not belong together; try again");
+        return anyhow::Error::from(error).context("incorrect email or password; try again");
     }
     error.into()
 }
@@ -168,7 +169,10 @@ fn wrong_password(error: ClientError) -> anyhow::Error {
 fn password(asked: &Login, prompt: &str) -> Result<Hidden> {
     let text = if asked.password_stdin {
         let mut text = String::new();
-        std::io::stdin().take(MAX_SECRET_BYTES).read_to_string(&mut text).context("standard input")?;
+        std::io::stdin()
+            .take(MAX_SECRET_BYTES)
+            .read_to_string(&mut text)
+            .context("failed to read standard input")?;
         // What `echo` adds is no part of it.
         text.strip_suffix('\n').map(|text| text.strip_suffix('\r').unwrap_or(text).to_owned()).unwrap_or(text)
     } else {
@@ -182,16 +186,16 @@ fn password(asked: &Login, prompt: &str) -> Result<Hidden> {
 
 fn ask(prompt: &str) -> Result<String> {
     if !std::io::stdin().is_terminal() {
-        bail!("nobody to ask: give --email and --password-stdin, or --token-file");
+        bail!("cannot prompt without a terminal: pass --email and --password-stdin, or --token-file");
     }
-    write!(std::io::stderr(), "{prompt}").context("terminal")?;
+    write!(std::io::stderr(), "{prompt}").context("failed to write to the terminal")?;
     let mut line = String::new();
-    std::io::stdin().lock().read_line(&mut line).context("terminal")?;
+    std::io::stdin().lock().read_line(&mut line).context("failed to read from the terminal")?;
     Ok(line.trim().to_owned())
 }
 
 fn short_text(path: &Path) -> Result<String> {
-    let file = std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let file = std::fs::File::open(path).with_context(|| format!("failed to read {}", path.display()))?;
     let mut text = String::new();
     file.take(MAX_SECRET_BYTES)
         .read_to_string(&mut text)

@@ -46,7 +46,7 @@ impl Fleet {
     fn org(&self, of: &OfOrg) -> Result<Slug> {
         match of.org.clone().or_else(|| self.organization.clone()) {
             Some(org) => Ok(org),
-            None => DEMO.parse().context("default organisation"),
+            None => DEMO.parse().context("invalid default organization"),
         }
     }
 }
@@ -65,7 +65,7 @@ fn connect(connection: &Connection) -> Result<Fleet> {
         };
         let (ca, place) = match &connection.ca_file {
             Some(file) => (read_ca(file, true)?, file.display().to_string()),
-            None => (login.ca_pem, "the sign-in that is kept".to_owned()),
+            None => (login.ca_pem, "the stored session".to_owned()),
         };
         let client = Client::new(&login.server, &ca, &token)?.with_ca_named(&place);
         return Ok(Fleet { client, organization: login.organization });
@@ -79,7 +79,7 @@ fn connect(connection: &Connection) -> Result<Fleet> {
         None => read(&layout.manager_url(), "manager's address", false)?.trim().to_owned(),
     };
     if !server.starts_with("https://") {
-        bail!("the server is https://HOST:PORT, not {server:?}");
+        bail!("the server must have the form https://HOST:PORT, not {server:?}");
     }
     let ca = read_ca(&ca_file, connection.ca_file.is_some())?;
     let token = read(&token_file, "API token", connection.token_file.is_some())?;
@@ -99,12 +99,12 @@ fn read(path: &Path, what: &str, named: bool) -> Result<String> {
         Ok(text) => Ok(text),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !named => {
             Err(Mistake::NotSignedIn(format!(
-                "not signed in, and no {what} in {}; sign in with `roadstead login URL`, or name the folder of a \
-                 running `roadstead up` with --data",
+                "not signed in, and no {what} in {}; sign in with `roadstead login URL`, or pass the \
+                 data directory of a running `roadstead up` with --data",
                 path.display()
             ))
             .into())
         }
-        Err(error) => Err(error).with_context(|| format!("cannot read the {what} in {}", path.display())),
+        Err(error) => Err(error).with_context(|| format!("failed to read the {what} in {}", path.display())),
     }
 }

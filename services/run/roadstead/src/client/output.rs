@@ -15,9 +15,9 @@ use crate::cli::Output;
 #[derive(Debug, thiserror::Error)]
 pub enum OutputError {
     /// Whoever read it wants no more, which is no failure.
-    #[error("nobody reads the output any more")]
+    #[error("standard output was closed")]
     Closed,
-    #[error("cannot write the output")]
+    #[error("failed to write the output")]
     Io(#[source] io::Error),
 }
 

@@ -63,7 +63,7 @@ pub async fn org(connection: &Connection, command: Org) -> Result<()> {
         Org::Get { name, shown } => one(shown.output, &client.organization(&name).await?, &ORGANIZATIONS),
         Org::Delete { name } => {
             client.delete_organization(&name).await?;
-            Ok(say(&format!("organisation {name} deleted"))?)
+            Ok(say(&format!("organization {name} deleted"))?)
         }
     }
 }
@@ -76,7 +76,9 @@ pub async fn member(connection: &Connection, command: Member) -> Result<()> {
             let made = client.create_member(&fleet.org(&of)?, &CreateMember { email, role }).await?;
             one(shown.output, &made, &MEMBERS)?;
             if let Some(invitation) = made.invitation.filter(|_| shown.output == Output::Table) {
-                say(&format!("\nHand this to them; it works once, for a week:\n{invitation}"))?;
+                say(&format!(
+                    "\nSend this invitation to the user. It can be used once and expires in a week:\n{invitation}"
+                ))?;
             }
             Ok(())
         }
@@ -90,7 +92,7 @@ pub async fn member(connection: &Connection, command: Member) -> Result<()> {
             let org = fleet.org(&of)?;
             let user = find(client, &org, &email).await?;
             client.delete_member(&org, user).await?;
-            Ok(say(&format!("{email} is no member of {org} any more"))?)
+            Ok(say(&format!("{email} was removed from {org}"))?)
         }
     }
 }
@@ -99,7 +101,7 @@ async fn find(client: &Client, org: &Slug, email: &Email) -> Result<UserId> {
     let members = client.members(org).await?;
     match members.into_iter().find(|member| member.user.email == *email) {
         Some(member) => Ok(member.user.id),
-        None => Err(Mistake::NotFound(format!("{email} is no member of {org}")).into()),
+        None => Err(Mistake::NotFound(format!("{email} is not a member of {org}")).into()),
     }
 }
 

@@ -103,7 +103,7 @@ pub async fn node_pool(connection: &Connection, command: NodePool) -> Result<()>
         NodePool::MachineTypes { shown } => {
             let types = client.machine_types().await?;
             if types.is_empty() && shown.output == Output::Table {
-                note("no provider of this fleet has described its machines");
+                note("no cloud provider of this fleet has reported any machine types");
             }
             many(shown.output, &types, &MACHINE_TYPES)
         }

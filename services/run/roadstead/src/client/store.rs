@@ -83,8 +83,8 @@ async fn rewrap(client: &Client) -> Result<()> {
         }
     }
     problems.iter().for_each(|problem| note(problem));
-    ensure!(problems.is_empty(), "not every data key is rewrapped; keep the old provider key");
-    Ok(say("no cell needs an older provider key any more")?)
+    ensure!(problems.is_empty(), "failed to rewrap some data keys; keep the old key-encryption key");
+    Ok(say("no cell needs an older key-encryption key any more")?)
 }
 
 pub(super) fn inspect(asked: Inspect) -> Result<()> {

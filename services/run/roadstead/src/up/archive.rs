@@ -46,22 +46,28 @@ pub(super) fn settle(
     if config.directory == own_directory {
         private_dir(&own_directory)?;
     } else if !config.directory.is_dir() {
-        note(&format!("{} is no folder; nothing is archived until it is", config.directory.display()));
+        note(&format!(
+            "{} is not a directory; backups are paused until it exists",
+            config.directory.display()
+        ));
     }
     if let Some(bytes) = config.missing_reserve() {
         let (directory, mib) = (config.directory.display(), bytes >> 20);
         note(&format!(
-            "the disk of {directory} has less than {mib} MiB free; nothing is archived until it has more"
+            "the disk of {directory} has less than {mib} MiB free; backups are paused until it has more"
         ));
     }
     let is_with_data = |key: &Path| key.starts_with(layout.root());
     if !has_kms && is_with_data(&config.key) && provider_key.is_some_and(|key| !is_with_data(key)) {
-        note(&format!("{} opens all archives; move it too, and say --archive-key", config.key.display()));
+        note(&format!(
+            "{} can decrypt all backups; move it out of the data directory too, and pass --archive-key",
+            config.key.display()
+        ));
     }
     let usable = if has_kms { Ok(()) } else { config.ensure_key() };
     usable.with_context(|| {
         format!(
-            "the archive's key in {} cannot be used; put it back, or say --no-archive",
+            "failed to load the backup key from {}; restore it, or pass --no-archive",
             config.key.display()
         )
     })?;

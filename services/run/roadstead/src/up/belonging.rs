@@ -52,7 +52,7 @@ pub async fn settle(layout: &Layout, place: &Place, adopt: bool) -> Result<()> {
     let database = match place {
         // Not opened: what a refused start leaves behind would be in the way of a copy that is put back.
         Place::Sqlite(path) if is_empty(path) => Belonging { fleet: None, cells: Vec::new() },
-        _ => fleet_manager::belonging(place).await.context("database")?,
+        _ => fleet_manager::belonging(place).await.context("failed to read the database")?,
     };
     let verdict = match judge(&folder, &database, layout.root(), &place.to_string()) {
         // Whoever says so has the database as it is; a new id, since the old one stays with the old database.
@@ -69,9 +69,11 @@ pub async fn settle(layout: &Layout, place: &Place, adopt: bool) -> Result<()> {
     if claim {
         // The folder first: the other way round, a start that ended here would find somebody else's database.
         record.write(layout)?;
-        let whose = fleet_manager::claim(place, fleet).await.context("database")?;
+        let whose = fleet_manager::claim(place, fleet).await.context("failed to claim the database")?;
         if whose != fleet {
-            bail!("{place} has just become the database of another fleet ({whose}); give this one its own");
+            bail!(
+                "another fleet ({whose}) has just claimed the database {place}; give this fleet its own database"
+            );
         }
         record.claimed = true;
     }
@@ -82,26 +84,26 @@ pub async fn settle(layout: &Layout, place: &Place, adopt: bool) -> Result<()> {
 fn judge(folder: &Folder, database: &Belonging, root: &Path, place: &str) -> Verdict {
     let root = root.display();
     let acquainted = database.cells.iter().any(|cell| folder.cells.contains(cell));
-    let way_out = "--adopt-database starts on this one all the same: clusters that it does not know are then \
-                   managed by nobody";
+    let way_out = "--adopt-database starts with this database anyway, but clusters that it does not know are then \
+     unmanaged";
     match (&folder.record, database.fleet) {
         (Some(record), Some(fleet)) if record.fleet == fleet => Verdict::Same(fleet),
         (Some(record), Some(other)) => Verdict::Refuse(format!(
-            "{root} is of the fleet {}, whose database is {}, and {place} is the database of another fleet \
-             ({other}); give the right one with --database. {way_out}",
+            "{root} belongs to the fleet {}, whose database is {}, and {place} is the database of \
+             another fleet ({other}); pass the right one with --database. {way_out}",
             record.fleet, record.database
         )),
         (Some(record), None) if acquainted || !record.claimed => Verdict::Claim(record.fleet),
         (Some(record), None) => Verdict::Refuse(format!(
-            "{place} knows nothing of the fleet in {root}, whose database is {}: give that one with --database, \
-             or put it back from a backup. {way_out}",
+            "{place} has no record of the fleet in {root}, whose database is {}: pass that one with \
+             --database, or restore it from a backup. {way_out}",
             record.database
         )),
         (None, Some(fleet)) if acquainted => Verdict::Same(fleet),
         (None, None) if acquainted => Verdict::Found,
         (None, None) if folder.clusters > 0 => Verdict::Refuse(format!(
-            "the cells in {root} hold {}, and {place} knows none of these cells: give the database that the \
-             clusters were made with (--database), or put it back from a backup. {way_out}",
+            "the cells in {root} hold {}, and {place} knows none of these cells: pass the database that \
+             the clusters were created with (--database), or restore it from a backup. {way_out}",
             if folder.clusters == 1 {
                 "a cluster".to_owned()
             } else {
@@ -110,8 +112,9 @@ fn judge(folder: &Folder, database: &Belonging, root: &Path, place: &str) -> Ver
         )),
         (None, None) if database.cells.is_empty() => Verdict::Found,
         (None, _) => Verdict::Refuse(format!(
-            "{place} is the database of another fleet, which has its own cells; {root} is not its folder. Give \
-             this one a database of its own, or that fleet's folder with --data. {way_out}"
+            "{place} is the database of another fleet, which has its own cells; {root} is not its data \
+             directory. Give this fleet its own database, or pass that fleet's directory with --data. \
+             {way_out}"
         )),
     }
 }
@@ -121,7 +124,10 @@ impl Folder {
         let file = layout.fleet();
         let record = match read_text(&file)? {
             Some(text) => Some(serde_json::from_str(&text).with_context(|| {
-                format!("{} is damaged; remove it, it is made anew from the database", file.display())
+                format!(
+                    "{} is damaged; remove it, and it will be recreated from the database",
+                    file.display()
+                )
             })?),
             None => None,
         };
@@ -166,11 +172,16 @@ mod tests {
         let database = |fleet, cells: &[CellId]| Belonging { fleet, cells: cells.to_vec() };
         for (case, folder, database, wanted) in [
             ("everything is new", folder(None, &[], 0), database(None, &[]), Ok("a new fleet")),
-            ("as always", folder(record(ours, true), &[cell], 1), database(Some(ours), &[cell]), Ok("same")),
+            (
+                "normal restart",
+                folder(record(ours, true), &[cell], 1),
+                database(Some(ours), &[cell]),
+                Ok("same"),
+            ),
             ("moved", folder(record(ours, true), &[cell], 1), database(Some(ours), &[]), Ok("same")),
             ("older release", folder(None, &[cell], 3), database(None, &[cell]), Ok("a new fleet")),
             ("record lost", folder(None, &[cell], 3), database(Some(ours), &[cell]), Ok("same")),
-            ("ended half way", folder(record(ours, false), &[], 0), database(None, &[]), Ok("claimed")),
+            ("interrupted start", folder(record(ours, false), &[], 0), database(None, &[]), Ok("claimed")),
             ("old backup", folder(record(ours, true), &[cell], 1), database(None, &[cell]), Ok("claimed")),
             (
                 "another fleet's",
@@ -182,7 +193,7 @@ mod tests {
                 "an empty one",
                 folder(record(ours, true), &[cell], 1),
                 database(None, &[]),
-                Err("NEW knows nothing of the fleet in /data, whose database is OLD"),
+                Err("NEW has no record of the fleet in /data, whose database is OLD"),
             ),
             (
                 "an empty one under clusters of an older release",
@@ -191,13 +202,15 @@ mod tests {
                 Err("the cells in /data hold 2 clusters, and NEW knows none of these cells"),
             ),
             (
-                "a new folder on somebody's",
+                "a new directory with another fleet's database",
                 folder(None, &[], 0),
                 database(Some(theirs), &[other]),
-                Err("NEW is the database of another fleet, which has its own cells; /data is not its folder"),
+                Err(
+                    "NEW is the database of another fleet, which has its own cells; /data is not its data directory",
+                ),
             ),
             (
-                "a new folder on one of an older release",
+                "a new directory with a database of an older release",
                 folder(None, &[], 0),
                 database(None, &[other]),
                 Err("NEW is the database of another fleet"),

@@ -20,7 +20,7 @@ pub fn fleet_ca(layout: &Layout) -> Result<Ca> {
                 let file = if matches!(error, PkiError::CaKey { .. }) { &key_file } else { &cert_file };
                 let pair = if matches!(error, PkiError::NotAPair) { " with its key" } else { "" };
                 let advice = format!(
-                    "{}{pair} is damaged; put it back from a backup, or start on another folder",
+                    "{}{pair} is damaged; restore it from a backup, or use another data directory",
                     file.display()
                 );
                 anyhow::Error::new(error).context(advice)
@@ -34,9 +34,9 @@ pub fn fleet_ca(layout: &Layout) -> Result<Ca> {
     };
     if let Some((missing, there)) = missing {
         bail!(
-            "{} is missing; put it back from a backup. Without one, remove {} as well: a new CA is made then, \
-             and everybody who keeps the old certificate (sign-ins, terraform, cloud providers) has to be \
-             given the new one",
+            "{} is missing; restore it from a backup. If there is none, also remove {}: a new CA is then \
+             created, and every client that has the old certificate (CLI sessions, Terraform, cloud \
+             providers) needs the new one",
             missing.display(),
             there.display()
         );
@@ -70,7 +70,7 @@ pub fn profile(name: &str, more: Vec<String>, address: Option<SocketAddr>) -> Pr
 pub fn kept_or_issued(ca: &Ca, profile: &Profile, kept: Option<Issued>) -> Result<Issued> {
     match kept {
         Some(kept) if ca.has_issued(&kept, profile, profile.lifetime / 2) => Ok(kept),
-        _ => ca.issue(profile).context("certificate"),
+        _ => ca.issue(profile).context("failed to issue a certificate"),
     }
 }
 
@@ -126,6 +126,6 @@ mod tests {
             first.clone()
         ));
         let longer = Profile { lifetime: YEAR * 3, ..wanted.clone() };
-        assert!(!kept(&ca, &longer, first.clone()), "about to end");
+        assert!(!kept(&ca, &longer, first.clone()), "expires too soon");
     }
 }

@@ -34,7 +34,7 @@ pub async fn start(
     let config_file = dir.join("config.json");
     let known: Option<cloud_local::Config> = match read_text(&config_file)? {
         Some(text) => Some(serde_json::from_str(&text).with_context(|| {
-            format!("{} is damaged; restore it, or start on another folder", config_file.display())
+            format!("{} is damaged; restore it, or use another data directory", config_file.display())
         })?),
         None => None,
     };
@@ -86,7 +86,7 @@ pub async fn start(
 pub fn check(options: &Up) -> Result<()> {
     if options.clouds.iter().any(|one| one.name == cloud_local::NAME) {
         let why = format!(
-            "--cloud {0}=…: {0} is the provider of this machine, which is there already; choose another name",
+            "--cloud {0}=…: the name {0} is used by the local provider; choose another name",
             cloud_local::NAME
         );
         return Err(Mistake::Usage(why).into());
@@ -123,7 +123,7 @@ pub fn further(options: &Up, layout: &Layout, ca: &Ca) -> Result<Vec<ProviderCon
         };
         write_private(&file, &serde_json::to_vec_pretty(&identity)?)?;
         progress(&format!(
-            "provider {} is looked for at {}; its identity is in {}",
+            "provider {} is expected at {}; its identity is in {}",
             provider.name,
             provider.address,
             file.display()
@@ -131,8 +131,8 @@ pub fn further(options: &Up, layout: &Layout, ca: &Ca) -> Result<Vec<ProviderCon
     }
     for name in forgotten(options, layout) {
         progress(&format!(
-            "provider {name} was there before: what clusters have there waits for --cloud {name}=IP:PORT \
-             (remove {} to hear no more of it)",
+            "provider {name} was configured earlier: clusters' resources there are unmanaged until you \
+             pass --cloud {name}=IP:PORT (remove {} to silence this message)",
             layout.clouds().join(&name).display()
         ));
     }

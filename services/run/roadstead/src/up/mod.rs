@@ -61,7 +61,7 @@ pub async fn run(options: Up) -> Result<()> {
         outcome = bring_up(&options, &layout, &fleet, started) => outcome.map(|()| true),
         // Once is enough: whoever stops it while it starts is not asked again.
         () = signals.first() => {
-            note("stopped before everything was up");
+            note("stopped before startup finished");
             Ok(false)
         }
     };
@@ -93,7 +93,7 @@ impl Fleet {
     async fn stop(&self) {
         for group in [&self.nodes, &self.clouds, &self.gateway, &self.cells, &self.managers] {
             if !group.stop(Duration::from_secs(30)).await {
-                tracing::warn!("something is still running after 30 s");
+                tracing::warn!("failed to stop all tasks within 30 s");
             }
         }
         if let Some(network) = self.network.get() {
@@ -106,7 +106,7 @@ async fn bring_up(options: &Up, layout: &Layout, fleet: &Fleet, started: Instant
     let place = options.database.clone().unwrap_or_else(|| Place::Sqlite(layout.database()));
     belonging::settle(layout, &place, options.adopt_database).await?;
     let ca = ca::fleet_ca(layout)?;
-    let binary = std::env::current_exe().context("cannot find this program's own file")?;
+    let binary = std::env::current_exe().context("failed to find the path of this executable")?;
     let network = nodes::prepare(options, layout).await?.map(|network| fleet.network.get_or_init(|| network));
 
     let mut gateways = vec![options.gateway];
@@ -135,7 +135,7 @@ async fn bring_up(options: &Up, layout: &Layout, fleet: &Fleet, started: Instant
             password.display()
         )
     } else {
-        "no console in this binary: `cargo xtask console` builds it for the next one".to_owned()
+        "this binary has no console: run `cargo xtask console` and rebuild to include it".to_owned()
     });
 
     let demo = if options.no_demo { None } else { demo_to_serve(options, &client, &unserved).await? };
@@ -225,7 +225,7 @@ async fn start_cell(
     let config_file = dir.join("config.json");
     let known: Option<fleet_cell::Config> = match read_text(&config_file)? {
         Some(text) => Some(serde_json::from_str(&text).with_context(|| {
-            format!("{} is damaged; restore it, or start on another folder", config_file.display())
+            format!("{} is damaged; restore it, or use another data directory", config_file.display())
         })?),
         None => None,
     };
@@ -293,7 +293,7 @@ async fn start_cell(
             match manager.register_cell(id, &name, ready.rpc, ready.api, CELL_CAPACITY).await {
                 Ok(unserved) => tell_unserved(&name, &unserved),
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, cell = %name, "not registered");
+                    tracing::error!(error = &error as &dyn std::error::Error, cell = %name, "failed to register cell");
                 }
             }
         }
@@ -353,7 +353,7 @@ async fn admin(layout: &Layout, ca: &Ca, manager: &Manager) -> Result<Client> {
         Some(token) if manager.accepts(token.trim()).await? => token,
         _ => {
             let request = CreateToken {
-                description: "made by `roadstead up`".to_owned(),
+                description: "created by `roadstead up`".to_owned(),
                 role: Role::Provider,
                 organization: None,
                 cluster: None,
@@ -384,7 +384,7 @@ async fn operator(layout: &Layout, manager: &Manager) -> Result<()> {
             let mut bytes = [0u8; 18];
             File::open("/dev/urandom")
                 .and_then(|mut file| file.read_exact(&mut bytes))
-                .context("no random bytes")?;
+                .context("failed to read random bytes")?;
             let fresh = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
             // The file first: a password that is nowhere to be read would lock everybody out.
             write_private(&file, format!("{fresh}\n").as_bytes())?;
@@ -392,7 +392,10 @@ async fn operator(layout: &Layout, manager: &Manager) -> Result<()> {
         }
     };
     manager.create_operator(&email, "Operator", &Hidden::new(password)).await.with_context(|| {
-        format!("{} is to become the password of {OPERATOR}; remove it for a new one", file.display())
+        format!(
+            "failed to use {} as the password of {OPERATOR}; remove the file to generate a new password",
+            file.display()
+        )
     })
 }
 
@@ -407,7 +410,7 @@ async fn demo_to_serve(options: &Up, client: &Client, unserved: &[Unserved]) -> 
     let cluster = demo_cluster(client, replicas, options.dual_stack).await?;
     let damaged = unserved.iter().filter(|one| one.cluster == cluster.id).count();
     if damaged > 0 && damaged >= cluster.cells.len() {
-        progress("cluster demo is not served, and gets no nodes; everything else is");
+        progress("cluster demo is not served and gets no nodes; everything else is running");
         return Ok(None);
     }
     Ok(Some(cluster))
@@ -422,7 +425,7 @@ async fn demo_cluster(client: &Client, replicas: Option<u8>, dual_stack: bool) -
     match client.cluster(&name, &name).await {
         Ok(cluster) if dual_stack && !cluster.dual_stack => {
             return Err(anyhow!(
-                "the cluster demo was made without --dual-stack: delete it, or use another --data"
+                "the cluster demo was created without --dual-stack: delete it, or use another --data"
             ));
         }
         Ok(_) => {}
@@ -501,7 +504,7 @@ fn absolute(path: &Path) -> Result<PathBuf> {
     if !path.is_dir() {
         private_dir(path)?;
     }
-    fs::canonicalize(path).with_context(|| format!("cannot find {}", path.display()))
+    fs::canonicalize(path).with_context(|| format!("failed to resolve {}", path.display()))
 }
 
 #[cfg(test)]
@@ -514,10 +517,10 @@ mod tests {
         let layout = Layout::new(&dir);
         std::fs::create_dir_all(layout.gateway()).unwrap();
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-        assert_eq!(last_rpc_address(&layout), any_port, "it was nowhere yet");
+        assert_eq!(last_rpc_address(&layout), any_port, "no previous address");
         let file = layout.gateway().join("config.json");
         std::fs::write(&file, "{").unwrap();
-        assert_eq!(last_rpc_address(&layout), any_port, "nobody knows where it was");
+        assert_eq!(last_rpc_address(&layout), any_port, "the previous address is unreadable");
 
         let taken = std::net::TcpListener::bind(any_port).unwrap();
         let config = fleet_gateway::Config {
@@ -529,7 +532,7 @@ mod tests {
             state_file: dir.join("routes.json"),
         };
         std::fs::write(&file, serde_json::to_vec(&config).unwrap()).unwrap();
-        assert_eq!(last_rpc_address(&layout), any_port, "somebody else is there");
+        assert_eq!(last_rpc_address(&layout), any_port, "the previous address is in use");
         drop(taken);
         assert_eq!(last_rpc_address(&layout), config.manager);
         std::fs::remove_dir_all(dir).unwrap();

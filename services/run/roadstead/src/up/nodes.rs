@@ -34,7 +34,8 @@ pub async fn prepare(options: &Up, layout: &Layout) -> Result<Option<Network>> {
     let wants_nodes = !options.no_demo && options.nodes > 0;
     if !rustix::process::geteuid().is_root() {
         progress(
-            "not root: no worker nodes (they need network namespaces and containerd); all else comes up",
+            "not root: no worker nodes (they need network namespaces and containerd); everything else \
+             starts normally",
         );
         return Ok(None);
     }
@@ -45,8 +46,10 @@ pub async fn prepare(options: &Up, layout: &Layout) -> Result<Option<Network>> {
         progress(&format!("no machines for node pools: {why:#}"));
         return Ok(None);
     }
-    let range: Subnet = DEFAULT_RANGE.parse().context("the range of node addresses")?;
-    let host = HostNetwork::create(&RunId::of(layout.root()), range).await.context("the nodes' network")?;
+    let range: Subnet = DEFAULT_RANGE.parse().context("invalid node address range")?;
+    let host = HostNetwork::create(&RunId::of(layout.root()), range)
+        .await
+        .context("failed to create the node network")?;
     let host_address = IpAddr::V4(host.gateway());
     Ok(Some(Network { host, named_after: layout.root().to_owned(), host_address }))
 }
@@ -57,7 +60,7 @@ impl Network {
         if let Err(error) = self.host.remove().await {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
-                "the nodes' network is left behind; the next start sweeps it"
+                "failed to remove the node network; the next start cleans it up"
             );
         }
     }
@@ -78,7 +81,7 @@ pub async fn start(
         let name = format!("node-{number}");
         start_one(number, &name, layout, network, client, cluster, server, binary, tasks)
             .await
-            .with_context(|| format!("{name} does not start (see {})", layout.log(&name).display()))?;
+            .with_context(|| format!("{name} failed to start (see {})", layout.log(&name).display()))?;
         progress(&format!("{name} ready"));
         Ok::<_, anyhow::Error>(())
     });

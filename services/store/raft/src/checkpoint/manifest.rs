@@ -103,7 +103,7 @@ impl Manifest {
             let (offset, length) = (small(&mut from)? as usize, small(&mut from)? as usize);
             if at > outline.len() || parts.get(&part).is_none_or(|part| (offset + length) as u64 > part.bytes)
             {
-                return Err(from.invalid("an entry that lies nowhere"));
+                return Err(from.invalid("an entry is out of bounds"));
             }
             entries.push(Placed { at, revision, span: Span { part, offset, length } });
         }

@@ -130,7 +130,7 @@ impl Parts {
                 return Err(damaged("checksum mismatch"));
             }
             if seal.is_some_and(|seal| seal.unseal(Piece::Part(*number), &mut bytes).is_none()) {
-                return Err(damaged("a part that another key sealed"));
+                return Err(damaged("a part is encrypted with another key"));
             }
             for (at, Span { offset, length, .. }) in holes.remove(number).unwrap_or_default() {
                 image[at..at + length].copy_from_slice(&bytes[offset..offset + length]);

@@ -71,7 +71,7 @@ impl Host {
         let described = self.describe(tenant, peers).await;
         let epoch =
             described.iter().map(|(_, one)| one.epoch).chain(self.identity(tenant).map(epoch_of)).max();
-        let mut refusal = "no other replica leads".to_owned();
+        let mut refusal = "no other replica is the leader".to_owned();
         // More than one, if an old leader has not heard of its end.
         for (leader, group) in described.iter().filter(|(_, one)| one.leads && Some(one.epoch) == epoch) {
             match self.ask_from_outside(tenant, *leader, Request::Join { version: group.version }).await {
@@ -79,7 +79,7 @@ impl Host {
                     return Ok(self.begin_as(tenant, number, peers).await?);
                 }
                 Some(Response::Failed { reason }) => refusal = reason,
-                _ => refusal = format!("the leader on cell {leader} does not answer"),
+                _ => refusal = format!("the leader on cell {leader} does not respond"),
             }
         }
         Err(unavailable(refusal))

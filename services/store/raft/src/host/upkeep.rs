@@ -81,7 +81,7 @@ async fn make_room(host: &Host, tried: &mut HashMap<TenantId, (Footprint, Instan
         tried.insert(tenant, (now, Instant::now()));
         let Some(applied) = member.replica.applied() else { continue };
         if let Err(error) = member.trim_log(applied.index, mode, PURGE_PATIENCE).await {
-            tracing::warn!(%tenant, %error, "no room is made on the full disk");
+            tracing::warn!(%tenant, %error, "failed to reclaim disk space");
         }
     }
 }
@@ -139,7 +139,7 @@ impl Member {
         };
         tokio::time::timeout(patience, trim)
             .await
-            .map_err(|_| unavailable("the log is not purged in time".to_owned()))?
+            .map_err(|_| unavailable("timed out purging the log".to_owned()))?
     }
 }
 

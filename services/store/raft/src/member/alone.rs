@@ -54,7 +54,7 @@ impl Member {
             return Ok(None);
         };
         drop(door);
-        answer.await.map_err(|_| unavailable("it is not known what came of the write".to_owned()))?.map(Some)
+        answer.await.map_err(|_| unavailable("the result of the write is unknown".to_owned()))?.map(Some)
     }
 
     /// Drops the entries up to `saved`, which a durable checkpoint has, if that needs no Raft; says whether so.
@@ -74,7 +74,7 @@ impl Member {
     pub(super) async fn end_run(&self) -> Result<(), WriteError> {
         let Some(last) = self.run.lock().as_ref().map(|run| run.last) else { return Ok(()) };
         let applied = tokio::time::timeout(END_PATIENCE, self.replica.reaches(last.index)).await;
-        applied.map_err(|_| failed("the disk has not taken earlier writes yet"))?;
+        applied.map_err(|_| failed("earlier writes are not on disk yet"))?;
         self.run.lock().take();
         Ok(())
     }

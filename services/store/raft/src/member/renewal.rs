@@ -35,11 +35,11 @@ impl Member {
         self.replica.next_generation();
         self.shut(Some(old)).await;
         let end = self.replica.log.state(self.replica.group).ok().flatten().and_then(|state| state.last);
-        tracing::debug!(tenant = %self.tenant(), leads, "Raft is renewed");
+        tracing::debug!(tenant = %self.tenant(), leads, "reopening Raft");
         match self.start(leads && end == self.replica.applied()).await {
             Ok(_) => self.awake.renews(),
             Err(error) => {
-                tracing::warn!(tenant = %self.tenant(), %error, "Raft cannot be opened again for now");
+                tracing::warn!(tenant = %self.tenant(), %error, "failed to reopen Raft; retrying");
                 self.resign();
                 // No round visits a group without Raft.
                 let member = self.clone();

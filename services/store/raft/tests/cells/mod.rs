@@ -135,7 +135,7 @@ impl Transport for End {
                 });
             }
             if net.is_cut(to, me) || net.killed.lock().contains(&boot) {
-                return Err(broken("the answer was lost"));
+                return Err(broken("the response was lost"));
             }
             Ok(answer)
         }
@@ -267,7 +267,7 @@ impl Cells {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("nobody leads");
+        panic!("no leader was elected");
     }
 
     pub async fn close(self) {

@@ -286,7 +286,7 @@ async fn a_retired_data_key_opens_nothing() {
     assert_eq!(disk.checkpoints.content(&name).expect("a key").len(), old.len(), "one key is left");
     disk.checkpoints.corrupt(&name, |bytes| *bytes = old);
     let error = after_power_loss(&disk).await.expect_err("the old key");
-    assert!(format!("{error:?}").contains("another key sealed"), "{error:?}");
+    assert!(format!("{error:?}").contains("encrypted with another key"), "{error:?}");
 }
 
 /// The replica that was away meanwhile finds the log purged, and is sent a checkpoint that lies in parts.

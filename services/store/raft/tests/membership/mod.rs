@@ -58,7 +58,7 @@ async fn write(cells: &Cells, place: usize, name: &str) {
 }
 
 async fn is_ousted(cells: &Cells, place: usize, words: &str) {
-    let (_, why) = eventually("ousted", async || cells.host(place).ousted().pop().ok_or(place)).await;
+    let (_, why) = eventually("removed", async || cells.host(place).ousted().pop().ok_or(place)).await;
     assert!(why.contains(words), "{why}");
 }
 
@@ -268,7 +268,7 @@ async fn elections_run_a_batch_at_a_time() {
     let stood = cells.net.stood.lock().clone().into_iter().filter(|((cell, _), _)| *cell == cells.ids[1]);
     let mut after: Vec<Duration> = stood.map(|(_, at)| at - lost).collect();
     after.sort();
-    assert!(after.len() >= groups.len(), "not all have stood: {after:?}");
+    assert!(after.len() >= groups.len(), "not all groups have campaigned: {after:?}");
     assert!(after[BATCH] > Duration::from_millis(400), "more than a batch at once: {after:?}");
     tokio::time::resume();
     cells.net.heal();

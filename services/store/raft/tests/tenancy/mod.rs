@@ -86,9 +86,9 @@ async fn beside<T>(neighbour: &Group, requests: usize, trouble: impl AsyncFn() -
     let work = async {
         for _ in 0..5 {
             let began = Instant::now();
-            neighbour.write(put("mine", "x", Expect::Any)).await.expect("the neighbour writes");
-            neighbour.read_index().await.expect("the neighbour reads");
-            assert!(began.elapsed() < 3 * SYNC, "the neighbour waited {:?}", began.elapsed());
+            neighbour.write(put("mine", "x", Expect::Any)).await.expect("the neighbor writes");
+            neighbour.read_index().await.expect("the neighbor reads");
+            assert!(began.elapsed() < 3 * SYNC, "the neighbor waited {:?}", began.elapsed());
         }
     };
     tokio::join!(futures::future::join_all((0..requests).map(|_| trouble())), work).0

@@ -306,7 +306,7 @@ fn json_patch(value: &Cel<'_>, shown: &Document) -> Result<Option<Document>, Str
     match api_patch::json_patch(&current, &Value::Array(operations)) {
         Ok(patched) => match Document::from_value(patched) {
             Some(document) => Ok(Some(document)),
-            None => Err("JSON Patch: the result is no object".to_owned()),
+            None => Err("JSON Patch: the result is not an object".to_owned()),
         },
         // A test that fails says that there is nothing to do.
         Err(cause) if cause.to_string().ends_with("failed: test failed") => Ok(None),

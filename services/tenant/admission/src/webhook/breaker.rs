@@ -79,16 +79,16 @@ mod tests {
     async fn a_dead_webhook_is_asked_by_one_at_a_time() {
         let breaker = Breaker::default();
         for _ in 0..DEAD_AFTER {
-            breaker.enter().await.expect("still alive").timed_out();
+            breaker.enter().await.expect("the breaker should still be closed").timed_out();
         }
         let probe = breaker.enter().await.expect("one may try");
         assert!(breaker.enter().await.is_none(), "only one");
         probe.timed_out();
         let gone = breaker.enter().await.expect("the next one may try");
         drop(gone);
-        breaker.enter().await.expect("a client that left has proved nothing").answered();
+        breaker.enter().await.expect("an abandoned probe should allow the next one").answered();
         let (first, second) = (breaker.enter().await, breaker.enter().await);
-        assert!(first.is_some() && second.is_some(), "an answer brings it back");
+        assert!(first.is_some() && second.is_some(), "a response closes the breaker");
     }
 
     #[tokio::test]

@@ -78,13 +78,14 @@ pub(crate) async fn call(
     };
     let Some(pass) = hook.breaker.enter().await else {
         return Err(failed(
-            &"context deadline exceeded (it has not answered for some time and is asked by one request at a time)",
+            &"context deadline exceeded (the webhook has timed out repeatedly, so only one request at a \
+             time may call it)",
         ));
     };
     let uid = uuid::Uuid::new_v4().to_string();
     let body = review::request(version, &uid, attributes, matched, object, old);
     if body.len() > REQUEST_BYTES {
-        return Err(failed(&format!("the request has {} bytes", body.len())));
+        return Err(failed(&format!("the request is too large ({} bytes)", body.len())));
     }
     let request = http::Request::post(&target)
         .header(CONTENT_TYPE, "application/json")
@@ -138,7 +139,7 @@ pub fn in_clients_words(answer: &http::Response<Bytes>) -> String {
     let (code, body) = (answer.status().as_u16(), answer.body());
     let header = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
     if (300..400).contains(&code) && header(LOCATION).is_some() {
-        return format!("the webhook answered with a redirect ({code}), which is not followed");
+        return format!("the webhook responded with a redirect ({code}), which is not followed");
     }
     if let Ok(status) = serde_json::from_slice::<Value>(body)
         && status["kind"] == "Status"

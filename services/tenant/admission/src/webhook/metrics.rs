@@ -119,11 +119,19 @@ impl WebhookMetrics {
         let own = registry.sub_registry_with_prefix("admission_webhook");
         own.register(
             "admission_duration_seconds",
-            "How long webhooks took to answer",
+            "Admission webhook call duration in seconds",
             self.durations.clone(),
         );
-        own.register("request", "Requests that webhooks were asked about", self.requests.clone());
-        own.register("rejection_count", "Requests refused because of a webhook", self.rejections.clone());
-        own.register("fail_open_count", "Failures of webhooks that were ignored", self.opened.clone());
+        own.register("request", "Requests sent to admission webhooks", self.requests.clone());
+        own.register(
+            "rejection_count",
+            "Requests rejected because of an admission webhook",
+            self.rejections.clone(),
+        );
+        own.register(
+            "fail_open_count",
+            "Admission webhook failures that were ignored because of the failure policy",
+            self.opened.clone(),
+        );
     }
 }

@@ -186,7 +186,7 @@ impl Admission for MutatingWebhooks {
             match failure {
                 None => {}
                 Some(Failure::Calling { why, .. }) if hook.fails_open => {
-                    tracing::info!(webhook = %hook.name, why, "a webhook failed and is ignored");
+                    tracing::info!(webhook = %hook.name, why, "failed to call mutating webhook; ignoring it because failurePolicy is Ignore");
                     attributes.annotations.add(format!("failed-open.{MUTATION}{place}"), hook.name.as_str());
                 }
                 Some(why) => return Err(why.into_status(&hook.name)),
@@ -210,8 +210,9 @@ async fn apply(
     let patched =
         api_patch::json_patch(&before, patch).map_err(|cause| Status::internal(cause.to_string()))?;
     let by = format!("admission webhook {:?}", asked.hook.name);
-    let mut patched = Document::from_value(patched)
-        .ok_or_else(|| Status::internal(format!("{by} made something else of the object than an object")))?;
+    let mut patched = Document::from_value(patched).ok_or_else(|| {
+        Status::internal(format!("the patch from {by} produced a value that is not a JSON object"))
+    })?;
     keep_kind(&mut patched, shown, &by)?;
     if patched == **shown {
         return Ok(false);
@@ -283,7 +284,7 @@ impl Admission for ValidatingWebhooks {
                 match answer {
                     Ok(_) => None,
                     Err(Failure::Calling { why, .. }) if hook.fails_open => {
-                        tracing::info!(webhook = %hook.name, why, "a webhook failed and is ignored");
+                        tracing::info!(webhook = %hook.name, why, "failed to call validating webhook; ignoring it because failurePolicy is Ignore");
                         let key = format!("{VALIDATION_FAILED_OPEN}round_0_index_{index}");
                         attributes.annotations.add(key, hook.name.as_str());
                         None

@@ -180,7 +180,7 @@ async fn what_a_webhook_says_is_what_a_client_hears() {
             json!({}),
             false,
             failed(
-                "failed to call webhook: the webhook answered with a redirect (302), which is not followed",
+                "failed to call webhook: the webhook responded with a redirect (302), which is not followed",
             ),
         ),
         ("/302", ignore.clone(), false, "yes".to_owned()),
@@ -329,7 +329,7 @@ async fn a_patch_cannot_make_another_object_of_it() {
         let shown = has_object.then_some(&mut object);
         let refused = plugin.admit(&request.attributes(), shown, Some(&old)).await.unwrap_err();
         assert_eq!(refused.message, wanted, "{path}");
-        assert_eq!(object, old, "nothing of it is kept");
+        assert_eq!(object, old, "the object is unchanged");
     }
 }
 
@@ -439,8 +439,8 @@ async fn a_dead_webhook_fails_fast_for_all_but_one() {
             futures::future::join_all(asked).await.into_iter().filter(|slow| *slow).count()
         }
     };
-    assert_eq!(round(10).await, 10, "all find out together");
-    assert_eq!(round(50).await, 1, "then one holds its seat for the others");
+    assert_eq!(round(10).await, 10, "all calls wait for the timeout");
+    assert_eq!(round(50).await, 1, "only the probe waits for the timeout");
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ async fn pass(call: &Call, to: &Elsewhere, inbound: Inbound) -> Result<Response,
     let connected = call.plane.outbound().connect(&destination, CONNECT).await;
     let connection = connected.map_err(|cause| match cause {
         OutboundError::NoEndpoint(why) => {
-            tracing::debug!(service = %to.name, why, "an aggregated API has nobody behind it");
+            tracing::debug!(service = %to.name, why, "aggregated API has no ready endpoint");
             Refusal(503, "service unavailable".to_owned())
         }
         cause => unreachable(cause.to_string()),

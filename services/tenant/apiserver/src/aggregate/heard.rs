@@ -91,7 +91,7 @@ impl<T> Shelf<T> {
         }
         let answer = ask.await.map(Arc::new);
         if let Err(why) = &answer {
-            tracing::info!(service = %of.name, why, "an aggregated API does not say what it has");
+            tracing::info!(service = %of.name, why, "failed to fetch discovery or OpenAPI from aggregated API");
         }
         *slot = Some(Kept { revision: of.revision, at: now, answer: answer.clone() });
         answer
@@ -212,7 +212,7 @@ pub async fn ask(
     let destination = of.destination(plane)?;
     // Registered as its own aggregated server, this one would wait for itself.
     if home::is_here(&destination) {
-        return Err("its server is the one that asks".to_owned());
+        return Err("the APIService refers to this API server itself".to_owned());
     }
     let mut request = http::Request::get(path)
         .header(ACCEPT, "application/json")

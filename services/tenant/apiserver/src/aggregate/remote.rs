@@ -250,7 +250,7 @@ fn lines(body: BoxStream<'static, Result<Bytes, BodyError>>) -> BoxStream<'stati
                 return Ok(Some((read, (body, rest))));
             }
             if read.len() > LINE_BYTES {
-                return Err(Status::internal("an event of the watch is too long"));
+                return Err(Status::internal("watch event is too large"));
             }
             match body.try_next().await? {
                 Some(more) => read.extend_from_slice(&more),
@@ -282,7 +282,9 @@ fn event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
 
 /// What loops look at of an object of its own resource: who it is, whose, and what keeps it.
 fn object(of: &Gvr, value: Value) -> Result<Arc<Object>, Status> {
-    let wrong = |cause: String| Status::internal(format!("{} of its server: {cause}", of.group_resource()));
+    let wrong = |cause: String| {
+        Status::internal(format!("invalid {} from aggregated API server: {cause}", of.group_resource()))
+    };
     let sent = Document::from_value(value).ok_or_else(|| wrong("not an object".to_owned()))?;
     let mut document = Document::default();
     document.set("apiVersion", of.api_version());

@@ -188,7 +188,7 @@ fn specs<T: DeserializeOwned>(objects: &[(Arc<str>, Bytes)]) -> impl Iterator<It
     objects.iter().filter_map(|(name, body)| match serde_json::from_slice::<Outer<T>>(body) {
         Ok(Outer { spec }) => Some((name.clone(), spec)),
         Err(cause) => {
-            tracing::warn!(%name, %cause, "flow control does without an object that can not be read");
+            tracing::warn!(%name, %cause, "failed to parse flow control object; ignoring it");
             None
         }
     })

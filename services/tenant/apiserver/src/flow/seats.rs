@@ -357,7 +357,7 @@ mod tests {
         for _ in 0..100 {
             assert_eq!(hall.enter("", "exempt", 1, 1), Entered::Seated);
         }
-        assert_eq!(hall.enter("", "a", 1, 1), Entered::Seated, "a level's least is its own");
+        assert_eq!(hall.enter("", "a", 1, 1), Entered::Seated, "a level always keeps its minimum seats");
         assert!(matches!(hall.enter("", "a", 1, 1), Entered::Waits { .. }));
     }
 }

@@ -141,14 +141,18 @@ impl AllSeries {
     pub fn expose<'a>(&self, registry: &mut Registry, levels: impl Iterator<Item = (&'a Level, u32)>) {
         let registry = registry.sub_registry_with_prefix("apiserver_flowcontrol");
         registry.register("dispatched_requests", "Requests that got a seat", self.dispatched.clone());
-        registry.register("rejected_requests", "Requests that were turned away", self.rejected.clone());
+        registry.register("rejected_requests", "Requests that were rejected", self.rejected.clone());
         registry.register("current_inqueue_requests", "Requests waiting for a seat", self.waiting.clone());
-        registry.register("current_inqueue_seats", "Seats waited for", self.waiting_seats.clone());
+        registry.register(
+            "current_inqueue_seats",
+            "Seats requested by queued requests",
+            self.waiting_seats.clone(),
+        );
         registry.register("current_executing_requests", "Requests that have a seat", self.running.clone());
         registry.register("current_executing_seats", "Seats taken", self.running_seats.clone());
         registry.register("request_wait_duration_seconds", "Time spent in a queue", self.waited.clone());
         registry.register("request_execution_seconds", "Time for which seats were taken", self.ran.clone());
-        let length = "Requests in a queue as each found it, itself included";
+        let length = "Queue length after a request was enqueued";
         registry.register("request_queue_length_after_enqueue", length, self.lengths.clone());
         registry.register("work_estimated_seats", "Seats that requests take", self.widths.clone());
         let limits: [Family<LevelLabel, Gauge>; 4] = Default::default();
@@ -164,7 +168,11 @@ impl AllSeries {
         let [nominal, least, most, current] = limits;
         registry.register("nominal_limit_seats", "Seats of each priority level", nominal);
         registry.register("lower_limit_seats", "Seats that a priority level never lends", least);
-        registry.register("upper_limit_seats", "Seats of a priority level and what it may borrow", most);
+        registry.register(
+            "upper_limit_seats",
+            "Nominal seats of a priority level plus the seats it may borrow",
+            most,
+        );
         registry.register("current_limit_seats", "Seats that a priority level could have now", current);
     }
 }

@@ -55,7 +55,7 @@ pub fn put_in_place(plane: &Arc<ControlPlane>) {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(status) => {
-                    tracing::debug!(error = %status, "objects of flow control are not in place");
+                    tracing::debug!(error = %status, "failed to reconcile flow control objects");
                     break;
                 }
             }

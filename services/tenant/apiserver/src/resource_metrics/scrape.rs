@@ -125,13 +125,14 @@ async fn scrape_and_keep(plane: Arc<ControlPlane>, node: String, sender: watch::
     let turn = plane.samples.turns.acquire().await;
     let answer = timeout(SCRAPE_TIMEOUT, Box::pin(ask(&plane, &node))).await;
     drop(turn);
-    let (sample, keep) = match answer.unwrap_or_else(|_| Err(Status::timeout("the kubelet did not answer"))) {
-        Ok(sample) => (sample, FRESH),
-        Err(status) => {
-            tracing::debug!(node, %status, "no resource metrics");
-            (Sample::default(), AFTER_FAILURE)
-        }
-    };
+    let (sample, keep) =
+        match answer.unwrap_or_else(|_| Err(Status::timeout("the kubelet did not respond in time"))) {
+            Ok(sample) => (sample, FRESH),
+            Err(status) => {
+                tracing::debug!(node, %status, "failed to scrape resource metrics");
+                (Sample::default(), AFTER_FAILURE)
+            }
+        };
     sender.send_replace(Some(Arc::new(sample)));
     sleep(keep).await;
     let mut scrapes = plane.samples.scrapes.lock();
@@ -146,7 +147,7 @@ async fn ask(plane: &Arc<ControlPlane>, node: &str) -> Result<Sample, Status> {
     let mut kubelet = Kubelet::connect(plane, node, address).await.map_err(|failed| failed.proxying())?;
     let response = kubelet.send(Method::GET, "/stats/summary?only_cpu_and_memory=true").await?;
     if !response.status().is_success() {
-        return Err(Status::unavailable(format!("the kubelet answered {}", response.status())));
+        return Err(Status::unavailable(format!("the kubelet responded with {}", response.status())));
     }
     parse(&read_within(response.into_body(), SUMMARY_BYTES).await?, &plane.samples.containers)
 }
@@ -235,10 +236,10 @@ mod tests {
         let room = Arc::new(Semaphore::new(2));
         for (what, containers, pods) in [
             ("complete", json!([stats("a"), stats("b")]), Some(1)),
-            ("the room was given back", json!([stats("a"), stats("b")]), Some(1)),
+            ("the budget was released", json!([stats("a"), stats("b")]), Some(1)),
             ("one has no rate yet", json!([stats("a"), {"name": "b", "cpu": {}}]), Some(0)),
             ("none runs", json!(null), Some(0)),
-            ("no container's name", json!([stats(&"a".repeat(64))]), Some(0)),
+            ("invalid container name", json!([stats(&"a".repeat(64))]), Some(0)),
             ("too many", json!([stats("a"), stats("b"), stats("c")]), None),
             ("nonsense", json!(7), None),
         ] {

@@ -89,7 +89,7 @@ impl Flunders {
             all.map(str::to_owned).collect::<Vec<_>>()
         };
         let (users, groups) = (said("x-remote-user"), said("x-remote-group"));
-        let [user] = users.as_slice() else { return status(401, "nobody asks") };
+        let [user] = users.as_slice() else { return status(401, "missing X-Remote-User header") };
         let told = said("authorization");
         let (path, query) =
             (request.uri().path().to_owned(), request.uri().query().unwrap_or_default().to_owned());

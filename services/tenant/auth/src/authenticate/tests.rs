@@ -123,7 +123,7 @@ fn certificates_name_users_by_the_authority_that_signed_them() {
     assert_eq!(
         cluster.ask(Some(&server.cert_pem), &[]).unwrap().name,
         "system:anonymous",
-        "a server is no client"
+        "a server certificate does not authenticate a client"
     );
     let nameless =
         cluster.pki.ca().issue(&Profile { client: true, lifetime: YEAR, ..Profile::default() }).unwrap();
@@ -172,7 +172,7 @@ fn a_bearer_token_is_good_or_a_401() {
     }
 
     cluster.clock.advance(std::time::Duration::from_secs(3600 + 61));
-    assert!(cluster.bearer(&token).is_err(), "remembered tokens expire too");
+    assert!(cluster.bearer(&token).is_err(), "cached tokens also expire");
 }
 
 #[test]
@@ -208,10 +208,10 @@ fn what_was_issued_before_a_revocation_is_a_401() {
         ("a certificate from before", Some(certificate("ann@red.example", second - 60)), None, false),
         ("one of that second", Some(certificate("ann@red.example", second)), None, false),
         ("one of the second after", Some(certificate("ann@red.example", second + 1)), None, true),
-        ("somebody else's", Some(certificate("bob@red.example", second - 60)), None, true),
+        ("another user's", Some(certificate("bob@red.example", second - 60)), None, true),
         ("a node's", Some(certificate("system:node:n1", second - 60)), None, true),
         ("a token from before", None, Some(token("ann@red.example", 60)), false),
-        ("somebody else's token", None, Some(token("bob@red.example", 60)), true),
+        ("another user's token", None, Some(token("bob@red.example", 60)), true),
         ("a token from after", None, Some(token("ann@red.example", -2)), true),
         // A certificate that is refused is not made good by a token.
         (
@@ -270,7 +270,7 @@ fn tokens_end_with_what_they_are_bound_to() {
         ("pod labelled", bound("Pod", "p"), &labelled, true),
         ("account deleted", bound("Pod", "p"), &account_gone, false),
         ("not bound to the pod", json!({}), &gone, true),
-        ("a pod's node is a mere remark", bound("Pod", "p"), &node_gone, true),
+        ("the node in a pod-bound token is informational", bound("Pod", "p"), &node_gone, true),
         ("bound to the node", bound("Node", "n1"), &node_gone, false),
     ] {
         let cluster = cluster();
@@ -356,13 +356,13 @@ fn bootstrap_tokens_are_secrets() {
     };
     for (row, changes, fine) in [
         ("as kubeadm makes it", json!({}), true),
-        ("without an end", json!({"expiration": null}), true),
+        ("without expiration", json!({"expiration": null}), true),
         ("expired", json!({"expiration": "2026-11-30T20:59:59Z"}), false),
-        ("an end nobody understands", json!({"expiration": "soon"}), false),
+        ("malformed expiration", json!({"expiration": "soon"}), false),
         ("another secret", json!({"token-secret": "fedcba9876543210"}), false),
         ("another id", json!({"token-id": "fedcba"}), false),
         ("for signing only", json!({"usage-bootstrap-authentication": "false"}), false),
-        ("usage not said", json!({"usage-bootstrap-authentication": null}), false),
+        ("usage not set", json!({"usage-bootstrap-authentication": null}), false),
         ("a group it may not give", json!({"auth-extra-groups": "system:masters"}), false),
     ] {
         put(&cluster.space, "secrets", secret(changes));
@@ -580,7 +580,7 @@ fn reviews_answer_what_they_are_asked() {
             "selfsubjectaccessreviews",
             json!({"resourceAttributes": pods("get"), "nonResourceAttributes": {"path": "/"}}),
         ),
-        ("about nobody", "subjectaccessreviews", json!({"resourceAttributes": pods("get")})),
+        ("no user or group", "subjectaccessreviews", json!({"resourceAttributes": pods("get")})),
         (
             "about another namespace",
             "localsubjectaccessreviews",

@@ -117,21 +117,21 @@ mod tests {
                 json!({"rules": [read]}),
             ),
             (
-                "the rules of a sum are its controller's",
+                "aggregated rules belong to the controller",
                 json!({"rules": [other], "aggregationRule": selects("x")}),
                 json!({"rules": [read], "aggregationRule": selects("x")}),
                 json!("keep"),
                 json!("keep"),
             ),
             (
-                "not yet a sum",
+                "not yet aggregated",
                 json!({"rules": [other]}),
                 json!({"aggregationRule": selects("x")}),
                 json!({"rules": [other], "aggregationRule": selects("x")}),
                 json!({"rules": [other], "aggregationRule": selects("x")}),
             ),
             (
-                "no longer a sum",
+                "no longer aggregated",
                 json!({"rules": [read], "aggregationRule": selects("x")}),
                 json!({"rules": [read]}),
                 json!({"rules": [read]}),
@@ -176,7 +176,7 @@ mod tests {
                 };
                 assert_eq!(renew(&with(existing.clone(), "true"), &wanted), expected, "{what}, {label:?}");
                 let kept = renew(&with(existing.clone(), "false"), &wanted);
-                assert_eq!(kept, Renewal::Keep, "{what}: its owner said so");
+                assert_eq!(kept, Renewal::Keep, "{what}: autoupdate is false");
             }
         }
     }

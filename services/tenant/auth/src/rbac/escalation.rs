@@ -126,8 +126,8 @@ impl Rbac {
         let pieces = wanted.iter().filter(whole).map(Rule::size).fold(0usize, usize::saturating_add);
         if pieces > MAX_PIECES {
             return Err(format!(
-                "rules of {pieces} combinations of verbs, groups, resources and names can not be compared with \
-                 those held; {MAX_PIECES} can"
+                "the rules expand to {pieces} combinations of verbs, groups, resources and names, which \
+                 can not be compared with the permissions held; the limit is {MAX_PIECES}"
             ));
         }
         let missing = covers(grants.iter().map(|grant| &grant.rule), wanted);

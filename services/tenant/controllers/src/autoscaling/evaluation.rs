@@ -188,7 +188,7 @@ impl<'a> Evaluation<'a> {
     fn check_inputs(&mut self, selector: &str) -> Result<(), (&'static str, String)> {
         self.state.selector = None;
         if self.metric(METRICS).is_some() {
-            return Err(("TooManyMetrics", format!("an autoscaler may have {METRICS} metrics at most")));
+            return Err(("TooManyMetrics", format!("an autoscaler may have at most {METRICS} metrics")));
         }
         if selector.len() > SELECTOR_BYTES {
             return Err(("InvalidSelector", format!("the selector is longer than {SELECTOR_BYTES} bytes")));

@@ -113,13 +113,13 @@ pub(super) fn unfit(request: &Document) -> Option<String> {
     } else if asked.name.strip_prefix(NODE_PREFIX).is_none_or(str::is_empty) {
         "the common name must begin with system:node: and name a node"
     } else if !plain && usages != wanted {
-        "the usages are not those of this signer"
+        "the usages are not valid for this signer"
     } else if asked.others > 0 {
-        "only DNS and IP subjectAltNames are possible"
+        "only DNS and IP subjectAltNames are allowed"
     } else if sans && !named {
         "at least one DNS or IP subjectAltName is required"
     } else if !sans && named {
-        "subjectAltNames are not possible"
+        "subjectAltNames are not allowed"
     } else {
         return None;
     };

@@ -35,7 +35,7 @@ impl Controller for Reader {
     }
     fn learn(&mut self, key: &Key, _news: &News) {
         self.held.insert(key.clone());
-        assert!(self.held.len() <= self.workers(), "answers pile up");
+        assert!(self.held.len() <= self.workers(), "more unconsumed responses than workers");
     }
 }
 

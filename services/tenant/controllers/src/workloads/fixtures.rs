@@ -77,7 +77,7 @@ impl<C: Controller> Scene<C> {
                 return;
             }
         }
-        panic!("pods come and go for ever");
+        panic!("pods are created and deleted without converging");
     }
     /// As a user would: finalizers and grace periods hold.
     pub fn delete(&mut self, of: ResourceId, name: &str, propagation: Propagation) {
@@ -87,7 +87,7 @@ impl<C: Controller> Scene<C> {
         let delete =
             || self.api.delete(gvr, Some(&key.namespace), &key.name, options.clone()).now_or_never().unwrap();
         while let Err(status) = delete() {
-            assert_eq!(status.message, "refused", "only what was meant for the controller");
+            assert_eq!(status.message, "refused", "only a rejection injected for the controller is expected");
         }
         self.sync();
     }

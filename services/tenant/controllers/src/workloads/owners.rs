@@ -46,8 +46,8 @@ pub(super) fn refuse_stray(
     child: &Document,
 ) -> Option<Action> {
     world.selector(owner).filter(|selector| !selector.matches(&child.labels()))?;
-    let text = "the selector does not match what would be created: make this object again, with no label in its \
-        selector that the controller sets, such as pod-template-hash or controller-revision-hash";
+    let text = "the selector does not match the objects that would be created: recreate this object with a selector \
+     that has no controller-managed label, such as pod-template-hash or controller-revision-hash";
     let about = convert::regarding(&world.catalog().get(of).gvk, owner);
     Some(Action::Event(about, EventText::warning("FailedCreate", text)))
 }

@@ -22,7 +22,10 @@ async fn start_serving(answer: impl Fn(&str) -> Value + Send + Sync + 'static) -
     let cluster = start_with(pki, Some(OneNode::new("n1", server.address))).await;
     cluster.node("n1").await;
     cluster.create(&DEPLOYMENTS, "default", workload("Deployment", "web", json!({"replicas": 1}))).await;
-    until!("it runs", cluster.read(&DEPLOYMENTS, "default", "web").await["status"]["readyReplicas"] == 1);
+    until!(
+        "the Deployment is ready",
+        cluster.read(&DEPLOYMENTS, "default", "web").await["status"]["readyReplicas"] == 1
+    );
     (cluster, server)
 }
 
@@ -31,8 +34,14 @@ async fn scales_to_three(cluster: &Cluster, metric: Value) {
         "spec": {"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
             "maxReplicas": 9, "metrics": [metric]}});
     cluster.create(&AUTOSCALERS, "default", autoscaler).await;
-    until!("it says so", cluster.read(&AUTOSCALERS, "default", "a").await["status"]["desiredReplicas"] == 3);
-    until!("three run", cluster.read(&DEPLOYMENTS, "default", "web").await["status"]["readyReplicas"] == 3);
+    until!(
+        "the autoscaler reports three desired replicas",
+        cluster.read(&AUTOSCALERS, "default", "a").await["status"]["desiredReplicas"] == 3
+    );
+    until!(
+        "three replicas are ready",
+        cluster.read(&DEPLOYMENTS, "default", "web").await["status"]["readyReplicas"] == 3
+    );
 }
 
 #[tokio::test]
@@ -49,13 +58,17 @@ async fn a_kubelets_figures_are_served_and_scaled_by() {
     let pods: Value =
         pods.iter().map(|pod| json!({"podRef": pod["metadata"], "containers": [stats]})).collect();
     *summary.lock().unwrap() = json!({"node": stats, "pods": pods});
-    assert_eq!(kubelet.requests(), 0, "nobody has asked yet");
+    assert_eq!(kubelet.requests(), 0, "the kubelet is not scraped before the first request");
 
     let (node, pods) = (format!("{METRICS}/nodes/n1"), format!("{METRICS}/pods"));
     let (node, pods) = tokio::join!(cluster.get(&node), cluster.get(&pods));
     assert_eq!(kubelet.requests(), 1, "one scrape serves both");
     assert_eq!(node["usage"], json!({"cpu": "7n", "memory": "3072Ki"}));
-    assert_eq!(pods["items"].as_array().unwrap().len(), 1, "a node is believed about its own pods only");
+    assert_eq!(
+        pods["items"].as_array().unwrap().len(),
+        1,
+        "a node's metrics are accepted only for its own pods"
+    );
     assert_eq!(pods["items"][0]["containers"], json!([{"name": "c", "usage": node["usage"]}]));
     for path in ["namespaces/kube-system/pods", "pods?labelSelector=app%3Dother"] {
         assert_eq!(cluster.get(&format!("{METRICS}/{path}")).await["items"], json!([]), "{path}");
@@ -88,7 +101,7 @@ async fn a_tenants_own_servers_take_over() {
                 "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "adapter"}}});
         cluster.create(&Gvr::new("apiregistration.k8s.io", "v1", "apiservices"), "", registration).await;
         let path = format!("/apis/{group}/v1beta1/nodes");
-        until!("it answers", cluster.get(&path).await["path"] == path);
+        until!("the aggregated server responds", cluster.get(&path).await["path"] == path);
     }
     let external =
         json!({"metric": {"name": "queue"}, "target": {"type": "AverageValue", "averageValue": "10"}});
@@ -114,5 +127,5 @@ async fn a_custom_kind_is_scaled_through_its_subresource() {
     let autoscaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
         "spec": {"scaleTargetRef": {"apiVersion": "example.com/v1", "kind": "Herd", "name": "h"}, "maxReplicas": 3}});
     cluster.create(&AUTOSCALERS, "default", autoscaler).await;
-    until!("it is within its bounds", cluster.read(&herds, "default", "h").await["spec"]["size"] == 3);
+    until!("the size is within maxReplicas", cluster.read(&herds, "default", "h").await["spec"]["size"] == 3);
 }

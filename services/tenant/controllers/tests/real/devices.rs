@@ -50,7 +50,7 @@ async fn a_device_goes_from_pod_to_pod_until_it_is_tainted() {
     cluster.create(&PODS, "default", pod("b")).await;
     let why = "0/1 nodes are available: 1 cannot allocate all claims. still not schedulable, preemption: \
         0/1 nodes are available: 1 Preemption is not helpful for scheduling.";
-    until!("the second is told", status("b").await["conditions"][0]["message"] == why);
+    until!("the second pod is reported unschedulable", status("b").await["conditions"][0]["message"] == why);
     cluster.delete(&PODS, "default", "a", Propagation::Background).await;
     until!("the second runs", status("b").await["phase"] == "Running");
 

@@ -33,7 +33,7 @@ async fn a_claim_gets_a_local_path_that_grows_and_goes() {
         .merge(&CLAIMS, "default", "p-v", json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}))
         .await;
     until!(
-        "it grows",
+        "the claim is expanded",
         cluster.read(&CLAIMS, "default", "p-v").await["status"]["capacity"]["storage"] == "2Gi"
     );
     let claim = cluster.read(&CLAIMS, "default", "p-v").await;
@@ -41,13 +41,13 @@ async fn a_claim_gets_a_local_path_that_grows_and_goes() {
     cluster.delete(&PODS, "default", "p", Propagation::Foreground).await;
     let request = format!("local-path.roadstead.dev/{volume}");
     until!(
-        "the node is asked",
+        "the node has the removal request",
         cluster.read(&NODES, "", "n1").await["metadata"]["annotations"][&request] == "delete"
     );
     cluster.merge(&NODES, "", "n1", json!({"metadata": {"annotations": {&request: "deleted"}}})).await;
-    until!("the volume goes", cluster.read(&VOLUMES, "", volume).await.is_null());
+    until!("the volume is deleted", cluster.read(&VOLUMES, "", volume).await.is_null());
     until!(
-        "the request goes",
+        "the request is removed",
         cluster.read(&NODES, "", "n1").await["metadata"]["annotations"][&request].is_null()
     );
 }
@@ -60,12 +60,12 @@ async fn a_csi_volume_is_bound_attached_detached_and_released() {
     cluster.create(&VOLUMES, "", volume).await;
     pod_with_volume(&cluster).await;
     let attachments = async || cluster.api.list(&ATTACHMENTS, ListOptions::default()).await.unwrap().items;
-    until!("the attacher is asked", attachments().await.len() == 1);
+    until!("the VolumeAttachment exists", attachments().await.len() == 1);
     let (name, attached) =
         (&attachments().await[0].header.name, Patch::Merge(json!({"status": {"attached": true}})));
     cluster.api.patch(&ATTACHMENTS, Some("status"), None, name, attached).await.unwrap();
     until!(
-        "the node is told",
+        "the node lists the volume as attached",
         cluster.read(&NODES, "", "n1").await["status"]["volumesAttached"][0].is_object()
     );
     cluster.delete(&PODS, "default", "p", Propagation::Background).await;

@@ -53,7 +53,7 @@ async fn a_legacy_token_is_good_while_its_secret_holds_it() {
     assert_eq!(user(&second, &[]).await, ci);
     cluster.delete(&accounts, "default", "ci", Propagation::Background).await;
     assert_eq!(user(&second, &[]).await, None);
-    until!("it goes with its account", secret().await.is_null());
+    until!("the Secret is deleted with its ServiceAccount", secret().await.is_null());
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,11 +70,11 @@ async fn a_service_keeps_its_address_and_its_range() {
         "spec": {"clusterIP": "10.200.0.9", "ports": [{"port": 80}]}});
     cluster.create(&Gvr::core("services"), "default", service).await;
     cluster.delete(&addresses, "", "10.200.0.9", Propagation::Background).await;
-    until!("the address is back", cluster.read(&addresses, "", "10.200.0.9").await.is_object());
+    until!("the IPAddress is recreated", cluster.read(&addresses, "", "10.200.0.9").await.is_object());
     cluster.delete(&cidrs, "", "more", Propagation::Background).await;
-    until!("the range waits", ready().await == "False");
+    until!("the ServiceCIDR is terminating", ready().await == "False");
     cluster.delete(&Gvr::core("services"), "default", "web", Propagation::Background).await;
-    until!("the range goes", cluster.read(&cidrs, "", "more").await.is_null());
+    until!("the ServiceCIDR is deleted", cluster.read(&cidrs, "", "more").await.is_null());
 }
 
 #[tokio::test(start_paused = true)]

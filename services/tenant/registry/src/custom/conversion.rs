@@ -58,7 +58,7 @@ impl Registry {
         uid: &str,
         documents: &[Document],
     ) -> Result<Value, String> {
-        let webhook = custom.spec.webhook.as_ref().ok_or("there is none")?;
+        let webhook = custom.spec.webhook.as_ref().ok_or("no conversion webhook is configured")?;
         let versions = webhook["conversionReviewVersions"].as_array().into_iter().flatten();
         let version = versions
             .filter_map(Value::as_str)
@@ -66,7 +66,7 @@ impl Registry {
             .ok_or("no supported conversion review versions")?;
         let destination =
             Destination::from_client_config(&webhook["clientConfig"]).map_err(|cause| cause.to_string())?;
-        let outbound = self.outbound.get().ok_or("this server has no way out")?;
+        let outbound = self.outbound.get().ok_or("outbound connections are not configured on this server")?;
         let review = json!({
             "kind": "ConversionReview", "apiVersion": format!("apiextensions.k8s.io/{version}"),
             "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": documents},
@@ -125,7 +125,7 @@ fn objects_of(mut review: Value, uid: &str) -> Result<Vec<Value>, String> {
 
 /// The converted object, with the metadata it had before but for labels and annotations.
 fn check(before: &Document, after: Value, wanted: &str) -> Result<Document, String> {
-    let mut after = Document::from_value(after).ok_or("it is no object")?;
+    let mut after = Document::from_value(after).ok_or("the converted value is not an object")?;
     if after.api_version() != wanted {
         return Err(format!("invalid groupVersion (expected {wanted}, received {})", after.api_version()));
     }
@@ -195,7 +195,7 @@ mod tests {
                 with("/metadata/labels", json!({"x": 1})),
                 Err("metadata.labels[x] must be a string in converted object"),
             ),
-            (json!([]), Err("it is no object")),
+            (json!([]), Err("the converted value is not an object")),
         ] {
             let got = check(&before, after, "e.com/v2");
             assert_eq!(

@@ -79,7 +79,8 @@ impl Definition {
     pub(super) fn read(entry: &Entry, before: Option<&Definition>) -> Result<Definition, Status> {
         let source = object(entry)?;
         let document = api_structural::outline(source.body()).map(Document);
-        let document = document.ok_or_else(|| Status::internal("a stored definition cannot be read"))?;
+        let document =
+            document.ok_or_else(|| Status::internal("failed to parse a stored CustomResourceDefinition"))?;
         let (uid, generation) = (source.header.uid, source.header.generation);
         let known = before.map(|before| &before.spec).filter(|known| known.uid == uid);
         let spec = match known.filter(|known| known.generation == generation || known.is_of(&source)) {
@@ -136,7 +137,7 @@ impl Spec {
             let found = listed.iter().find(|one| one["name"] == *version.name)?;
             let schema = found.pointer("/schema/openAPIV3Schema")?;
             Schema::compile(schema)
-                .inspect_err(|why| tracing::error!(definition = %self.source.header.name, why, "a stored schema is not usable"))
+                .inspect_err(|why| tracing::error!(definition = %self.source.header.name, why, "failed to compile a stored CRD schema"))
                 .ok()
         };
         version.schema.get_or_init(compile).as_ref()

@@ -118,7 +118,7 @@ impl Registry {
         if custom.may_need_webhook() {
             let mut one = vec![object(entry)?];
             self.serve_all(custom, &mut one).await?;
-            return one.pop().ok_or_else(|| Status::internal("conversion gave no object"));
+            return one.pop().ok_or_else(|| Status::internal("conversion returned no object"));
         }
         custom.serve(entry)
     }
@@ -150,7 +150,7 @@ impl Registry {
         let mut stored = document.clone();
         if custom.may_need_webhook() {
             let mut converted = self.convert(custom, &wanted, vec![stored]).await?;
-            stored = converted.pop().ok_or_else(|| Status::internal("conversion gave no object"))?;
+            stored = converted.pop().ok_or_else(|| Status::internal("conversion returned no object"))?;
             if let Some(schema) = custom.spec.schema(custom.storage()) {
                 schema.prune_stored(&mut stored);
             }
@@ -175,7 +175,8 @@ impl Registry {
             return Ok(document);
         }
         let mut converted = self.convert(custom, &wanted, vec![document]).await?;
-        let mut document = converted.pop().ok_or_else(|| Status::internal("conversion gave no object"))?;
+        let mut document =
+            converted.pop().ok_or_else(|| Status::internal("conversion returned no object"))?;
         if let Some(schema) = custom.schema() {
             schema.prune_stored(&mut document);
         }

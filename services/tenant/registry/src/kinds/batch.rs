@@ -417,7 +417,7 @@ mod tests {
         let mut job =
             Document::from_value(json!({"metadata": {"name": "once", "uid": "u"}})).unwrap_or_default();
         let resource = api_kinds::kinds().resource(&api_machinery::Gvr::new("batch", "v1", "jobs"));
-        assert!(resource.is_some(), "the table knows jobs");
+        assert!(resource.is_some(), "jobs must be a built-in resource");
         spec_defaults(&mut job, "spec");
         assert_eq!(job.get_i64("spec.backoffLimit"), Some(6));
         assert_eq!(job.get_i64("spec.parallelism"), Some(1));

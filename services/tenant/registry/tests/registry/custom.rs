@@ -82,7 +82,7 @@ async fn a_definition_makes_a_resource() {
     let mut without = made.clone();
     without.remove("status");
     let made = cluster.status(DEFINITIONS, without).await.unwrap();
-    assert_eq!(made.get("status.conditions"), Some(&Value::Null), "always there");
+    assert_eq!(made.get("status.conditions"), Some(&Value::Null), "the field is always present");
     assert_eq!(
         cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap_err().code,
         404,
@@ -259,7 +259,7 @@ async fn versions_show_one_object() {
     const SECOND: &str = "example.com/v2/widgets";
     cluster.create(WIDGETS, widget("a", json!({"replicas": 1}))).await.unwrap();
     let shown = cluster.get(SECOND, "default/a").await.unwrap();
-    assert_eq!(shown.get("spec"), Some(&json!({"replicas": 1})), "cut to what that version has");
+    assert_eq!(shown.get("spec"), Some(&json!({"replicas": 1})), "pruned to the fields of that version");
     let made = cluster.create(SECOND, widget("b", json!({"replicas": 2, "color": "red"}))).await.unwrap();
     assert_eq!(made.get("spec"), Some(&json!({"replicas": 2})));
     assert_eq!(cluster.get(WIDGETS, "default/b").await.unwrap().get("spec.color"), Some(&json!("blue")));
@@ -348,7 +348,7 @@ async fn patches_know_the_schema() {
     assert_eq!(
         applied.unwrap().get("spec.parts"),
         Some(&json!([{"name": "x", "size": 1}, {"name": "y", "size": 2}])),
-        "items are told apart by name"
+        "items are merged by name"
     );
     let conflict = cluster
         .patch(WIDGETS, "default/a", apply("bob", json!({"parts": [{"name": "y", "size": 3}]}), false))
@@ -404,7 +404,7 @@ async fn the_end_of_a_definition_ends_what_depends_on_it() {
     note(watch.next().await.unwrap().unwrap());
 
     let waits = cluster.delete(DEFINITIONS, "widgets.example.com", DeleteOptions::default()).await.unwrap();
-    let mut waits = waits.expect("held back until its objects are gone");
+    let mut waits = waits.expect("the CRD is kept until its objects are deleted");
     assert_eq!(waits.finalizers(), ["customresourcecleanup.apiextensions.k8s.io"]);
     assert_eq!(waits.pointer("/status/conditions/2/reason"), Some(&json!("InstanceDeletionPending")));
     let refused = cluster.create(WIDGETS, widget("late", json!({}))).await.unwrap_err();
@@ -473,7 +473,7 @@ impl Outbound for Converter {
         let wanted = review["request"]["desiredAPIVersion"].as_str().unwrap();
         let objects = review["request"]["objects"].as_array().unwrap().iter().map(|object| {
             let mut object = object.clone();
-            assert_ne!(object["apiVersion"], wanted, "only what needs it is sent");
+            assert_ne!(object["apiVersion"], wanted, "only objects in another version are sent");
             object["apiVersion"] = wanted.into();
             let members = object.as_object_mut().unwrap();
             if wanted == "example.com/v2" {
@@ -592,5 +592,5 @@ async fn a_webhook_converts() {
         "{}",
         refused.message
     );
-    assert!(cluster.get(WIDGETS, "default/a").await.is_ok(), "what needs no conversion does without");
+    assert!(cluster.get(WIDGETS, "default/a").await.is_ok(), "a read that needs no conversion still works");
 }

@@ -187,7 +187,7 @@ async fn events_have_two_faces() {
     };
     assert_eq!(cluster.list("events", None, &options).await.unwrap().items.len(), 1);
     let expired = cluster.registry.group().space().expired(i64::MAX, 10);
-    assert_eq!(expired.len(), 1, "events are kept for an hour, other objects for good");
+    assert_eq!(expired.len(), 1, "only events expire");
 }
 
 #[tokio::test]
@@ -207,7 +207,7 @@ async fn what_history_forgot_is_gone() {
     let gone = cluster.list("configmaps", Some("default"), &page(token)).await.unwrap_err();
     assert_eq!((gone.code, gone.reason), (410, Some(api_machinery::Reason::Expired)));
     let body = serde_json::to_value(&gone).unwrap();
-    let fresh = body["metadata"]["continue"].as_str().expect("a token to go on with").to_owned();
+    let fresh = body["metadata"]["continue"].as_str().expect("a continue token").to_owned();
     let rest = ListOptions { continue_token: fresh, ..ListOptions::default() };
     assert_eq!(names(&cluster.list("configmaps", Some("default"), &rest).await.unwrap()), "c d e x y z");
 

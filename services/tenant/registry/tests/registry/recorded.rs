@@ -98,7 +98,7 @@ async fn answered(text: &str) -> String {
             set(&mut fresh, "metadata.name", json!(format!("sample-{count}")));
             now = Some(if verb == "create" { fresh } else { made(&cluster, &of, fresh).await });
         }
-        let mut sent = now.clone().expect("an object to go on with");
+        let mut sent = now.clone().expect("a previous object to continue with");
         for (path, value) in changes {
             set(&mut sent, path, value);
         }

@@ -289,7 +289,7 @@ async fn a_rule_each() {
                 assert_eq!(status.code, 422, "{of} {path} {value}: {status}");
                 assert!(status.message.contains(wanted), "{of} {path} {value}: {status}");
             }
-            Ok(_) => panic!("{of} {path} {value} was taken"),
+            Ok(_) => panic!("{of} {path} {value} was accepted"),
         }
     }
 }
@@ -367,7 +367,7 @@ async fn what_stays() {
         match (wanted, refused) {
             (None, None) => {}
             (Some(wanted), Some(message)) if message.contains(wanted) => {}
-            (wanted, message) => panic!("{of} {path} {value}: wanted {wanted:?}, got {message:?}"),
+            (wanted, message) => panic!("{of} {path} {value}: expected {wanted:?}, got {message:?}"),
         }
     }
 }
@@ -470,7 +470,7 @@ async fn an_indexed_job_grows_in_step() {
         match (wanted, refused) {
             (None, None) => {}
             (Some(wanted), Some(message)) if message.ends_with(wanted) => {}
-            (wanted, refused) => panic!("{completions} {parallelism}: wanted {wanted:?}, got {refused:?}"),
+            (wanted, refused) => panic!("{completions} {parallelism}: expected {wanted:?}, got {refused:?}"),
         }
     }
 }

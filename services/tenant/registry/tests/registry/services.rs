@@ -140,7 +140,7 @@ async fn nobody_shares_an_address_however_many_ask_at_once() {
         made.iter().map(|one| one.get_array("spec.ports")[0]["nodePort"].as_i64().unwrap()).collect();
     assert_eq!((ips.len(), ports.len()), (60, 60));
     let held = cluster.list("networking.k8s.io/v1/ipaddresses", None, &ListOptions::default()).await.unwrap();
-    assert_eq!(held.items.len(), 61, "theirs and that of the Service kubernetes");
+    assert_eq!(held.items.len(), 61, "one per Service, plus the `kubernetes` Service");
 }
 
 #[tokio::test]

@@ -64,7 +64,7 @@ async fn what_is_long_costs_no_more_than_it_is_long() {
         let begun = Instant::now();
         let told = cluster.create(of, object).await.err().map_or(0, |refusal| refusal.message.len());
         assert!(begun.elapsed() < Duration::from_secs(20), "{of}: {:?}", begun.elapsed());
-        assert!(told < 32 << 20, "{of}: an answer of {told} bytes");
+        assert!(told < 32 << 20, "{of}: a response of {told} bytes");
     }
     let refusal =
         cluster.create("pods", pod(json!({}), json!({"containers": vec![json!({}); 50_001]}))).await;

@@ -83,7 +83,7 @@ async fn admission_is_shown_what_upstream_shows() {
     let owned = |document: &Document| document.get_array("metadata.managedFields")[0]["fieldsV1"].clone();
     let name = json!({"f:generateName": {}});
     let asked = json!({"f:data": {".": {}, "f:a": {}}, "f:metadata": name});
-    assert_eq!(owned(&made), asked, "nobody asked for the label");
+    assert_eq!(owned(&made), asked, "the label added by admission has no manager");
 
     let mut changed = made.clone();
     changed.set("data.b", "c");

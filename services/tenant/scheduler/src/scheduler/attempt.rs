@@ -200,7 +200,7 @@ impl Scheduler {
             }
             Written::Evicted { victim, by, result } => {
                 if let Err(status) = result {
-                    tracing::info!(pod = %victim.name, %status, "a pod did not make room");
+                    tracing::info!(pod = %victim.name, %status, "failed to delete preemption victim");
                     self.state.expect_to_leave(&victim, false);
                     self.waiting.start_over(&by, now);
                 }
@@ -208,7 +208,7 @@ impl Scheduler {
             Written::Told { pod, result } => {
                 let key = key_of(&pod);
                 if let Err(status) = result {
-                    tracing::debug!(pod = %pod.name, %status, "what became of a pod was not written");
+                    tracing::debug!(pod = %pod.name, %status, "failed to write pod scheduling status");
                     self.waiting.start_over(&key, now);
                 }
                 let Some(mut telling) = self.telling.remove(&key) else { return };
@@ -224,7 +224,7 @@ impl Scheduler {
 
     /// The pod was not bound: what it had taken is free, and it comes again after its backoff.
     fn unreserve(&mut self, key: &Key, pod: &Arc<PodInfo>, placement: Placement, why: String) {
-        tracing::debug!(pod = %pod.name, node = placement.node, why, "not bound");
+        tracing::debug!(pod = %pod.name, node = placement.node, why, "failed to bind pod");
         self.state.forget(key, pod, &placement);
         if !placement.volumes.is_empty() {
             self.wake(&Change::Storage);

@@ -94,8 +94,8 @@ impl Scheduler {
             Ok(configuration) => self.configure(configuration),
             Err(errors) => {
                 let what = format!(
-                    "{errors}; until this is mended the scheduler keeps the last valid configuration, \
-                    or has the defaults once it has restarted or dozed"
+                    "{errors}; until this is fixed, the scheduler keeps the last valid configuration, or \
+                     uses the defaults after it restarts or the cluster becomes idle"
                 );
                 let text = EventText::warning("InvalidConfiguration", what).action("Configuring");
                 let map = Regarding {

@@ -44,9 +44,12 @@ async fn pods_share_a_claim_and_others_wait_for_its_device() {
     claim(&api, "shared");
     until("both are bound", || node_of(&api, "a") == "n1" && node_of(&api, "b") == "n1").await;
     assert_eq!(state(&api, "shared"), "n1 for 2");
-    assert_eq!(told(&api, "c"), ": ", "not a word before its claim is there");
+    assert_eq!(told(&api, "c"), ": ", "no condition is set before its claim exists");
     claim(&api, "own");
-    until("the third is told", || told(&api, "c").contains("2 cannot allocate all claims")).await;
+    until("the third pod is reported unschedulable", || {
+        told(&api, "c").contains("2 cannot allocate all claims")
+    })
+    .await;
     api.remove(&CLAIMS, "d", "shared");
     until("it gets the device", || node_of(&api, "c") == "n1").await;
 }
@@ -86,7 +89,8 @@ async fn a_pod_is_bound_only_once_its_device_is_attached() {
     until("it is allocated", || state(&api, "c") == "n1 for 1").await;
     assert_eq!(api.read(&PODS, "d", "a").unwrap()["status"]["nominatedNodeName"], "n1");
     driver_says("Broken");
-    until("the pod is told", || told(&api, "a").ends_with("binding failed: device gpu is Broken")).await;
+    until("the failure is reported", || told(&api, "a").ends_with("binding failed: device gpu is Broken"))
+        .await;
     assert_eq!(state(&api, "c"), "nothing for 0");
     tokio::time::sleep(std::time::Duration::from_secs(700)).await;
     assert!(told(&api, "a").ends_with("device binding timeout") && node_of(&api, "a").is_empty());

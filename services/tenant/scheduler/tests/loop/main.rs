@@ -67,7 +67,7 @@ async fn pods_are_bound_and_told() {
     }
     until("four pods are bound", || (0..4).all(|at| node_of(&api, &format!("p{at}")) == "n1")).await;
     pod(&api, "late", "1", 0);
-    until("the fifth is told", || {
+    until("the fifth pod is reported unschedulable", || {
         let pod = api.read(&PODS, "d", "late").unwrap();
         let why = "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: \
             0/1 nodes are available: 1 No preemption victims found for incoming pod.";
@@ -78,7 +78,7 @@ async fn pods_are_bound_and_told() {
     node(&api, "n2", "1");
     until("a new node is used", || node_of(&api, "late") == "n2").await;
     let lease = Gvr::new("coordination.k8s.io", "v1", "leases");
-    until("the Lease says who leads", || {
+    until("the Lease names the leader", || {
         api.read(&lease, "kube-system", "kube-scheduler")
             .is_some_and(|lease| lease["spec"]["holderIdentity"] == "cell-1")
     })
@@ -104,7 +104,7 @@ async fn a_refused_binding_is_tried_again() {
     node(&api, "n1", "1");
     pod(&api, "a", "1", 0);
     let why = "SchedulerError: running Bind plugin \"DefaultBinder\": not now";
-    until("it is told", || told(&api, "a") == why).await;
+    until("the failure is reported", || told(&api, "a") == why).await;
     until("it is bound in the end", || node_of(&api, "a") == "n1").await;
 }
 
@@ -158,7 +158,7 @@ async fn profiles_come_from_a_config_map() {
     api.put(&PODS, asks);
     pod(&api, "plain", "1", 0);
     until("the known profile is served", || node_of(&api, "plain") == "n1").await;
-    assert_eq!(node_of(&api, "mine"), "", "nobody answers to that name");
+    assert_eq!(node_of(&api, "mine"), "", "no profile has that name");
     let give = |text: &str| {
         let meta = json!({"name": "kube-scheduler", "namespace": "kube-system"});
         let map =
@@ -166,7 +166,10 @@ async fn profiles_come_from_a_config_map() {
         api.put(&Gvr::core("configmaps"), map);
     };
     give("apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\nprofiles: 7\n");
-    until("what is wrong is said", || reasons(&api).contains(&"InvalidConfiguration".to_owned())).await;
+    until("the invalid configuration is reported", || {
+        reasons(&api).contains(&"InvalidConfiguration".to_owned())
+    })
+    .await;
     give(concat!(
         "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n",
         "profiles:\n- schedulerName: default-scheduler\n- schedulerName: mine\n"
@@ -195,7 +198,7 @@ async fn a_pod_waits_for_the_volume_that_is_made_where_it_goes() {
         "spec": {"containers": [], "volumes": [volume]}, "status": {"phase": "Pending"}});
     api.put(&PODS, asks);
     let selected = "volume.kubernetes.io/selected-node";
-    until("the claim is told the node", || {
+    until("the claim has the selected node", || {
         api.read(&claims, "d", "data").unwrap()["metadata"]["annotations"][selected] == "n1"
     })
     .await;
@@ -231,7 +234,7 @@ async fn preemptors_follow_their_victims_without_a_backoff() {
     let began = tokio::time::Instant::now();
     names("high").for_each(|name| pod(&api, &name, "1", 9));
     for name in names("low") {
-        until("it is asked to go", || is_deleting(&api, &name)).await;
+        until("the victim is terminating", || is_deleting(&api, &name)).await;
         api.remove(&PODS, "d", &name);
     }
     until("all have a node", || names("high").all(|name| !node_of(&api, &name).is_empty())).await;
@@ -245,7 +248,7 @@ async fn room_that_was_kept_for_a_deleted_pod_goes_to_another() {
     pod(&api, "victim", "1", 0);
     until("the first is bound", || node_of(&api, "victim") == "n1").await;
     pod(&api, "greater", "2", 9);
-    until("it is asked to go", || is_deleting(&api, "victim")).await;
+    until("the victim is terminating", || is_deleting(&api, "victim")).await;
     pod(&api, "small", "1", 0);
     until("the small one waits", || told(&api, "small").contains("Insufficient cpu")).await;
     let began = tokio::time::Instant::now();

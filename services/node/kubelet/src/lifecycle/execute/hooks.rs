@@ -88,7 +88,7 @@ pub fn stop(worker: &mut Worker, pod: &Arc<Pod>, seen: &Observed, one: &Seen, gr
         if let Err(error) =
             shared.cri.stop_container(&id, (grace_s - used_s).max(LEAST_GRACE_S.min(grace_s))).await
         {
-            tracing::warn!(id, %error, "container does not stop, trying again");
+            tracing::warn!(id, %error, "failed to stop container; retrying");
             tokio::time::sleep(STOP_AGAIN_AFTER).await;
             memory.lock().stopping.remove(&id);
         }

@@ -47,7 +47,7 @@ pub async fn execute(worker: &mut Worker, pod: &Arc<Pod>, seen: &Observed, actio
         Action::CreateSandbox { attempt } => sandbox::create(worker, pod, seen, *attempt).await,
         Action::StopSandbox { id } => sandbox::stop(worker, pod, id).await,
         Action::RemoveSandbox { id } => {
-            logged(pod, "old sandbox stays", shared.cri.remove_pod_sandbox(id).await)
+            logged(pod, "failed to remove old sandbox", shared.cri.remove_pod_sandbox(id).await)
         }
         Action::Start { name, attempt, after } => {
             start::start(worker, pod, seen, name, *attempt, *after).await;
@@ -67,7 +67,7 @@ pub async fn execute(worker: &mut Worker, pod: &Arc<Pod>, seen: &Observed, actio
                 // Otherwise it goes with the pod's folder.
                 let _ = std::fs::remove_file(start::message_file(&shared, pod, &one.name, one.attempt));
             }
-            logged(pod, "old container stays", shared.cri.remove_container(id).await)
+            logged(pod, "failed to remove old container", shared.cri.remove_container(id).await)
         }
         Action::Release => sandbox::stop_all(worker, pod, seen).await && release(worker, pod).await,
         Action::ConfirmDeletion => {
@@ -166,7 +166,7 @@ async fn release(worker: &mut Worker, pod: &Arc<Pod>) -> bool {
         tokio::task::spawn_blocking(move || shared.cgroups.remove(&pod).and_then(|()| shared.weigh_classes()))
             .await?
     };
-    let done = logged(pod, "claims, volumes or cgroup stay for now", released.await);
+    let done = logged(pod, "failed to release claims, volumes or cgroup; will retry", released.await);
     let mut memory = worker.memory.lock();
     memory.released = done;
     memory.volumes = VolumesState::Missing;
@@ -180,6 +180,6 @@ async fn confirm_deletion(worker: &mut Worker, pod: &Pod) {
         && worker.status.flush(CONFIRM_AGAIN).await
     {
         worker.deletion_asked = Some(now);
-        logged(pod, "deletion is not confirmed yet", delete_now(&worker.shared, pod).await);
+        logged(pod, "failed to delete Pod object; will retry", delete_now(&worker.shared, pod).await);
     }
 }

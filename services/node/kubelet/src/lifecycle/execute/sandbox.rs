@@ -41,7 +41,7 @@ pub async fn create(worker: &mut Worker, pod: &Pod, seen: &Observed, attempt: u3
 }
 
 pub async fn stop(worker: &mut Worker, pod: &Pod, id: &str) -> bool {
-    let stopped = logged(pod, "sandbox does not stop", worker.shared.cri.stop_pod_sandbox(id).await);
+    let stopped = logged(pod, "failed to stop sandbox", worker.shared.cri.stop_pod_sandbox(id).await);
     if stopped {
         worker.memory.lock().stopped_sandboxes.insert(id.to_owned());
     }
@@ -87,7 +87,7 @@ async fn run(shared: &Shared, pod: &Pod, attempt: u32) -> Result<(), String> {
     let _turn = shared.sandbox_starts.acquire().await;
     let made =
         shared.cgroups.make(pod, shared.config.pods.pod_pids_limit).and_then(|()| shared.weigh_classes());
-    made.map_err(|error| format!("failed to make the pod's cgroup: {error}"))?;
+    made.map_err(|error| format!("failed to create the pod's cgroup: {error}"))?;
     let logs = sandbox::log_folder(&shared.around.logs, pod);
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
     let mut config = config(shared, pod, attempt)?;

@@ -123,7 +123,7 @@ async fn configure(
         make_message_file(&message_file).and_then(|()| write_hosts(shared, pod, &ips, &hosts_file)).and_then(
             |()| fs::create_dir_all(sandbox::log_folder(&shared.around.logs, pod).join(&container.name)),
         );
-    files.map_err(|cause| format!("failed to make the container's files: {cause}"))?;
+    files.map_err(|cause| format!("failed to create the container's files: {cause}"))?;
 
     let mut debuggers = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let target =
@@ -151,7 +151,7 @@ async fn configure(
     };
     let mut config = container::config(&start)?;
     collectors::add_mounts(&shared.config.root_dir, &start, &mut config.mounts)
-        .map_err(|cause| format!("failed to make the log folders in /var/log: {cause}"))?;
+        .map_err(|cause| format!("failed to create the log directories in /var/log: {cause}"))?;
     // Files keep the owners that the pod knows them by.
     let users = users.unwrap_or_default();
     for mount in &mut config.mounts {
@@ -236,7 +236,7 @@ fn or_last_known<K: Clone>(
     name: &str,
     known: &mut BTreeMap<String, Option<Arc<K>>>,
 ) -> Result<Option<K>, String> {
-    let answer = answer.unwrap_or_else(|_| Err(format!("no answer from the API server for \"{name}\"")));
+    let answer = answer.unwrap_or_else(|_| Err(format!("timed out reading \"{name}\" from the API server")));
     let found = answer.or_else(|why| known.get(name).cloned().ok_or(why))?;
     known.insert(name.to_owned(), found.clone());
     Ok(found.as_deref().cloned())

@@ -106,7 +106,7 @@ impl Planner<'_> {
             Some((one, State::Unknown)) => {
                 // It may have run. Told to stop, the runtime makes up its mind that it has ended, and that end
                 // decides on a restart and explains it in `lastState`.
-                return self.stop(one, 0, format!("Container {name} was lost track of"), false);
+                return self.stop(one, 0, format!("Container {name} is in an unknown state"), false);
             }
             Some((one, State::Running { .. })) => {
                 return self.stop(

@@ -126,7 +126,7 @@ async fn within<T>(
 ) -> Result<T, String> {
     match tokio::time::timeout(timeout, question).await {
         Ok(answer) => answer,
-        Err(_) => Err(format!("context deadline exceeded: no answer within {} s", timeout.as_secs())),
+        Err(_) => Err(format!("context deadline exceeded: no response within {} s", timeout.as_secs())),
     }
 }
 

@@ -228,7 +228,7 @@ fn a_lost_container_ended_for_an_unknown_reason() {
         crate::lifecycle::recall::recall(&mut case.seen, case.pod.status.as_ref().unwrap(), at(100));
         let status = case.tell();
         let main = &status.container_statuses.as_ref().unwrap()[0];
-        let ended = main.state.as_ref().unwrap().terminated.as_ref().expect("an end");
+        let ended = main.state.as_ref().unwrap().terminated.as_ref().expect("the container is terminated");
         assert_eq!((ended.exit_code, ended.reason.as_deref()), (137, Some("ContainerStatusUnknown")));
         assert_eq!((status.phase.as_deref(), main.restart_count), (Some(phase), 2), "{policy}");
         // The next look, at what was just told, finds the same.

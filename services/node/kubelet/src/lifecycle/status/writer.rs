@@ -92,7 +92,7 @@ async fn keep_writing(client: kube::Client, due: watch::Sender<Due>) {
                         pod = pod.name(),
                         namespace = pod.namespace(),
                         error,
-                        "status is not taken, trying on"
+                        "failed to update pod status; retrying"
                     );
                 }
                 failures = SLOWEST.min(failures + 1);
@@ -146,7 +146,7 @@ impl Stored {
                     pod = pod.name(),
                     namespace = pod.namespace(),
                     why = answer.message,
-                    "status is dropped"
+                    "dropping pod status that the API server rejected"
                 );
             }
             Err(error) => return Err(chain(&error)),

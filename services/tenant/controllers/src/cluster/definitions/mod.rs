@@ -437,7 +437,10 @@ mod tests {
             assert_eq!(shown(&document), wanted);
             let accepted = document.get("status.acceptedNames") == Some(&all);
             assert_eq!(accepted, wanted == free, "{wanted:?}");
-            assert!(!decide(&mut document, &taken, Timestamp::UNIX_EPOCH), "settled");
+            assert!(
+                !decide(&mut document, &taken, Timestamp::UNIX_EPOCH),
+                "a second pass must change nothing"
+            );
         }
     }
 

@@ -90,7 +90,7 @@ fn devices_go_back_with_the_last_pod_if_the_scheduler_gave_them() {
     for (finalizer, in_the_end) in [(FINALIZER, (0, false, 0)), ("x.io/other", (0, true, 1))] {
         let mut scene = used_by(&["a", "b"], &[finalizer]);
         scene.edit(PODS, "a", json!({"metadata": {"deletionTimestamp": at(30)}}));
-        assert_eq!(state(&mut scene), (2, true, 1), "it still runs");
+        assert_eq!(state(&mut scene), (2, true, 1), "the pod is still running");
         scene.edit(PODS, "a", json!({"status": {"phase": "Failed"}}));
         assert_eq!(state(&mut scene), (1, true, 1));
         scene.remove(PODS, "b");

@@ -17,7 +17,11 @@ fn endpoints_follow_their_pods_and_go_with_their_service() {
     assert_eq!(scene.events, ["FailedToUpdateEndpoint: Failed to update endpoint d/web: refused"]);
     scene.remove(SERVICES, "web");
     scene.settle();
-    assert_eq!(scene.names(ENDPOINTS), ["early"], "hand-made ones may come before their Service");
+    assert_eq!(
+        scene.names(ENDPOINTS),
+        ["early"],
+        "user-managed Endpoints may be created before their Service"
+    );
     scene.put(SERVICES, "early", json!({}));
     scene.remove(SERVICES, "early");
     scene.settle();

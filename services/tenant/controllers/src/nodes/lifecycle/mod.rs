@@ -193,7 +193,7 @@ fn unready(world: &World, pod: &Object, now: Timestamp) -> Action {
     convert::patch_pod_status(world, pod, json!({"conditions": [condition]})).reported(
         &convert::regarding(&world.catalog().get(res::PODS).gvk, pod),
         Some(EventText::warning("NodeNotReady", "Node is not ready")),
-        EventText::warning("NodeNotReady", "Node is not ready, and the pod cannot be marked: "),
+        EventText::warning("NodeNotReady", "Node is not ready; failed to mark the pod as not ready: "),
     )
 }
 

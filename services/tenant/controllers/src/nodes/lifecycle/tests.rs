@@ -40,17 +40,17 @@ fn pass(scene: &mut Scene<NodeLifecycle>, seconds: u64) -> usize {
 fn nodes_are_given_up_at_the_pace_of_their_zone() {
     let large = |bad: &str| bad.repeat(30) + &"r".repeat(21);
     for (zones, seconds, wanted, why) in [
-        ("rrrsss", 30, 0, "within the grace"),
+        ("rrrsss", 30, 0, "within the grace period"),
         ("rrrsss", 40, 1, "one at a time"),
         ("rrrsss", 50, 2, "the next after ten seconds"),
-        ("rrs rrs", 40, 2, "each zone has its own pace"),
-        ("rrrr sss", 60, 3, "a zone that is down is left at the usual pace"),
+        ("rrs rrs", 40, 2, "each zone has its own rate limit"),
+        ("rrrr sss", 60, 3, "a zone that is fully down is evicted at the normal rate"),
         ("rrrr rsss", 60, 0, "a small zone that is mostly unhealthy"),
         (&large("n"), 100, 1, "a large one"),
         (&large("n"), 110, 2, "a large one, after 100 seconds"),
-        (&large("s"), 60, 0, "mass silence"),
-        ("nn n", 60, 0, "nowhere to go"),
-        ("nss", 30, 0, "nowhere to go any more: the taint is taken back"),
+        (&large("s"), 60, 0, "most nodes are unreachable"),
+        ("nn n", 60, 0, "no node is ready"),
+        ("nss", 30, 0, "no node is ready any more, so the taint is removed"),
     ] {
         assert_eq!(pass(&mut scene(zones), seconds), wanted, "{why}");
     }

@@ -11,7 +11,7 @@ fn a_pod_outlives_its_node_by_the_quarantine() {
     scene.put(NODES, "n", json!({}));
     scene.settle();
     scene.remove(NODES, "n");
-    assert_eq!(scene.round(PODS, "p"), "again in 40s", "the node was back");
+    assert_eq!(scene.round(PODS, "p"), "again in 40s", "the quarantine restarts because the node returned");
     scene.advance(40);
     scene.edit_unseen(PODS, "p", json!({}));
     assert_eq!(scene.round(PODS, "p"), "patch pods/status p, delete pods p, failed 409");

@@ -54,7 +54,7 @@ fn the_scale_of_any_other_kind_is_asked_for() {
     let owner = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "name": "x", "uid": "u", "controller": true});
     scene.edit(PODS, "a", json!({"metadata": {"ownerReferences": [owner]}}));
     assert_eq!(scene.round(BUDGETS, "web"), "read");
-    assert_eq!(allowed(&mut scene), 0, "the API in memory has no answer");
+    assert_eq!(allowed(&mut scene), 0, "the fake API does not serve the scale");
     let path = "/apis/coordination.k8s.io/v1/namespaces/d/leases/x/scale".to_owned();
     let answer = Ok(br#"{"metadata": {"uid": "u"}, "spec": {"replicas": 2}}"#[..].into());
     scene.controller.learn(&scene.key(BUDGETS, "web"), &News::Read { path, answer });

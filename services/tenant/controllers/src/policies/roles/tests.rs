@@ -16,5 +16,5 @@ fn a_sum_follows_its_parts() {
     assert_eq!(scene.read(ROLES, "sum")["rules"], json!([rule("get"), rule("list")]));
     scene.edit(ROLES, "b", json!({"metadata": {"labels": null}}));
     scene.settle();
-    assert_eq!(scene.read(ROLES, "sum")["rules"], json!([rule("get")]), "it is no part of itself");
+    assert_eq!(scene.read(ROLES, "sum")["rules"], json!([rule("get")]), "a role must not aggregate itself");
 }

@@ -97,7 +97,7 @@ fn a_volume_moves_when_it_is_unmounted_and_detached() {
     scene.put(res::PODS, "q", pod("n2"));
     scene.edit(res::NODES, "n1", in_use(&[]));
     scene.edit_unseen(res::NODES, "n1", in_use(&[DEVICE]));
-    assert!(round(&mut scene).ends_with("failed 409"), "the kubelet has taken it into use again");
+    assert!(round(&mut scene).ends_with("failed 409"), "the kubelet is using the volume again");
     scene.edit(res::NODES, "n1", in_use(&[]));
     scene.refuse("delete", res::ATTACHMENTS);
     assert_eq!(attachments(&mut scene), 1, "the driver has not detached it yet");

@@ -124,7 +124,7 @@ fn a_released_volume_is_reclaimed_by_its_policy_and_never_given_to_a_namesake() 
         scene.put(res::CLAIMS, "c", claim(json!({})));
         assert_eq!(phases(&mut scene), wanted, "{policy}");
         scene.edit(res::VOLUMES, "v", json!({"spec": {"claimRef": null}}));
-        assert_eq!(phases(&mut scene), "Bound Bound", "freed by hand");
+        assert_eq!(phases(&mut scene), "Bound Bound", "the volume was freed manually");
     }
 }
 

@@ -242,7 +242,7 @@ mod tests {
                 // One more pod becomes available each round.
                 new.available = (new.available + 1).min(new.replicas);
                 rounds += 1;
-                assert!(rounds < 500, "{limits:?} does not end");
+                assert!(rounds < 500, "rollout with {limits:?} did not finish");
             }
         }
     }

@@ -34,7 +34,7 @@ fn one_set_is_made_despite_a_conflict_and_a_stale_cache() {
     assert!(scene.round_unseen(DEPLOYMENTS, "web").starts_with("create replicasets web-"));
     assert_eq!(scene.round(DEPLOYMENTS, "web"), "update deployments/status web, failed 409");
     scene.settle();
-    let [name] = &scene.names(SETS)[..] else { panic!("not one set") };
+    let [name] = &scene.names(SETS)[..] else { panic!("expected exactly one ReplicaSet") };
     assert_eq!(progress(&scene), format!("True FoundNewReplicaSet: Found new replica set {name:?}"));
     assert_eq!(scene.events, [format!("ScalingReplicaSet: Scaled up replica set {name} from 0 to 4")]);
 }

@@ -27,7 +27,7 @@ fn pass(scene: &mut Scene<Jobs>, seconds: u64) {
 }
 fn end_index(scene: &mut Scene<Jobs>, index: i64, code: i64) {
     let pod = scene.active_pods().into_iter().find(|name| name.starts_with(&format!("web-{index}-")));
-    scene.end_pod(&pod.expect("the index runs"), code);
+    scene.end_pod(&pod.expect("the index has an active pod"), code);
 }
 
 #[test]

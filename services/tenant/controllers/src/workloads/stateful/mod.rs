@@ -125,7 +125,7 @@ struct Round<'a> {
 impl Round<'_> {
     fn run(&self, now: Now, plan: &mut Plan) {
         if self.set.get_array("spec.volumeClaimTemplates").len() > CLAIM_TEMPLATES {
-            let why = format!("a StatefulSet may have {CLAIM_TEMPLATES} volumeClaimTemplates at most");
+            let why = format!("a StatefulSet may have at most {CLAIM_TEMPLATES} volumeClaimTemplates");
             plan.push(self.cannot_create(self.wanted.start, &why));
             return;
         }
@@ -158,9 +158,10 @@ impl Round<'_> {
                         Some(claim) => {
                             plan.push(self.cannot_create(at, &format!("pvc {claim} is being deleted")))
                         }
-                        None if !is_free => {
-                            plan.push(self.cannot_create(at, "a pod of that name is not this set's"))
-                        }
+                        None if !is_free => plan.push(self.cannot_create(
+                            at,
+                            "a pod with that name exists but is not owned by this StatefulSet",
+                        )),
                         None => {
                             let mut missing = self.missing_claims(at);
                             claims.extend(missing.by_ref().take(most - claims.len()));

@@ -100,7 +100,7 @@ fn claims_are_owned_by_what_they_are_to_go_with() {
         assert_eq!(
             back,
             if scaled == "Delete" { "01" } else { "012" },
-            "no pod on a claim that is about to go"
+            "no pod may use a claim that is about to be deleted"
         );
         scene.remove(CLAIMS, "data-web-2");
         scene.settle();

@@ -7,7 +7,7 @@ use crate::scene::{Scene, at};
 #[test]
 fn a_job_goes_in_the_second_it_expires_unless_that_was_put_off() {
     let mut scene = Scene::with_workload(FinishedJobs, JOBS, json!({"ttlSecondsAfterFinished": 10}));
-    assert_eq!(scene.round(JOBS, "web"), "", "it still runs");
+    assert_eq!(scene.round(JOBS, "web"), "", "the Job is still running");
     let failed = json!({"type": "Failed", "status": "True", "lastTransitionTime": at(-9)});
     scene.edit(JOBS, "web", json!({"status": {"conditions": [failed]}}));
     assert_eq!(scene.round(JOBS, "web"), "again in 1s");
